@@ -1,24 +1,26 @@
-//! The promise: the forms of a released level never change, whether they are sent, logged or stored. What its programs have written is read
-//! as they meant it.
+//! The formats of a released level never change, whether they are sent, logged or stored.
 //!
-//! `levels/7` has what programs of release 0.1.0 wrote: the log of a node, with each command of the ledger at least once, and a backup made
-//! at the same point. These files are never changed. When a release with a new level is out, a folder for that level is added.
+//! `levels/7` and `levels/8` hold what releases 0.1.0 and 0.2.0 wrote: a node's log with every ledger command, a backup taken at the end
+//! of that log, and the serde formats of all types. Never edit or regenerate these files. Each release with a new level adds a directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use image_cloud::core::ledger::{Ledger, Letters};
+use image_cloud::core::ledger::{Kept, Ledger, Letters, Links, Resets};
 use image_cloud::id::{Incarnation, MemberId, NodeId};
 use image_cloud::protocol::address::Address;
 use image_cloud::protocol::cause::Cause;
 use image_cloud::protocol::election::{Campaign, ElectionMessage, Finding};
 use image_cloud::protocol::frame::{Hello, Lane, NodeFrame, Purpose, Refusal, Welcome};
+use image_cloud::protocol::kept::{KeptRequest, KeptResponse};
 use image_cloud::protocol::ledger::{
     self, Answer, Caller, Done, Expectation, KvOperation, KvResult, Refused, RefusedWhy,
 };
 use image_cloud::protocol::letters::{LetterAction, LetterState, Matter};
+use image_cloud::protocol::level::Level;
+use image_cloud::protocol::links::LinkAction;
 use image_cloud::protocol::rights::ImageAction;
 use image_cloud::protocol::status::NodeState;
 use image_cloud::protocol::user::{Admission, UserCommand};
@@ -31,11 +33,14 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_reflection::{Samples, Tracer, TracerConfig};
 
-/// The output of `client hash` at the end of the log of level 7.
-const HASH: &str = "1616a1060fb5048d01656ce7d98f6ca75da84ec42e7ad54cc8bd30ce0c5ebe2e";
+/// Each released level, the length of its log, and the output of `client hash` at the end of that log.
+const RELEASED: [(u16, u64, &str); 2] = [
+    (7, 50, "1616a1060fb5048d01656ce7d98f6ca75da84ec42e7ad54cc8bd30ce0c5ebe2e"),
+    (8, 45, "262aeab0f8b86883ddda37a17eb162e9864ab6c8dfcd39d145c50b06cb2f6548"),
+];
 
-fn archive(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/levels/7").join(name)
+fn fixture(level: u16, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/levels/{level}/{name}"))
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {
@@ -46,25 +51,33 @@ fn hexadecimal(bytes: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn a_log_and_a_backup_of_level_7_are_read() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = directory.path().join("raft/log");
-    fs::create_dir_all(&log).unwrap();
-    fs::copy(archive("log.wal"), log.join("00000000000000000001.wal")).unwrap();
-    let replayed = Replica::of_stopped(MemberId::from(1), &directory.path().join("raft")).await.unwrap();
-    assert_eq!(replayed.position.length, 50);
-    assert_eq!(hexadecimal(&codec::hash(replayed.state()).unwrap()), HASH);
+async fn logs_and_backups_of_released_levels_are_read() {
+    for (level, length, hash) in RELEASED {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("raft/log");
+        fs::create_dir_all(&log).unwrap();
+        fs::copy(fixture(level, "log.wal"), log.join("00000000000000000001.wal")).unwrap();
+        let replayed = Replica::of_stopped(MemberId::from(1), &directory.path().join("raft")).await.unwrap();
+        assert_eq!((replayed.state().level().0, replayed.position.length), (level, length));
+        assert_eq!(hexadecimal(&codec::hash(replayed.state()).unwrap()), hash, "level {level}");
 
-    let backup = fs::read(archive("cluster.icb")).unwrap();
-    let (_, state) = backup::read(&backup).unwrap();
-    let read = State::from_snapshot(state).unwrap();
-    assert_eq!(&read, replayed.state());
-    assert_eq!(codec::encode_snapshot(&read).unwrap(), state, "it is written as it was");
+        let backup = fs::read(fixture(level, "cluster.icb")).unwrap();
+        let (_, snapshot) = backup::read(&backup).unwrap();
+        assert_eq!(codec::encode_snapshot(replayed.state()).unwrap(), snapshot, "level {level}");
+        let restored = State::from_snapshot(snapshot).unwrap();
+        assert_eq!(codec::encode_snapshot(&restored).unwrap(), snapshot, "level {level}");
+
+        let upgraded = [replayed.state().clone(), restored].map(|mut state| {
+            state.apply(length + 1, Command::Level(Level::NEWEST), &mut Vec::new());
+            state
+        });
+        assert_eq!(upgraded[0], upgraded[1], "level {level}: the log and the snapshot give the same upgraded state");
+    }
 }
 
 /// Nodes of a new release may have another version of the Raft library. The released ones must still understand their messages.
 #[test]
-fn messages_of_raft_have_the_bytes_of_level_7() {
+fn raft_messages_keep_their_released_encoding() {
     let member = |node| MemberId { node: NodeId(node), incarnation: Incarnation(300 + u64::from(node)) };
     let (vote, committed) = (Vote::new(3, member(2)), Vote::new_committed(2, member(1)));
     let log = LogId::new_term_index(2, 700);
@@ -98,7 +111,9 @@ fn messages_of_raft_have_the_bytes_of_level_7() {
         ),
     ];
     let written: String = messages.iter().map(|(name, bytes)| format!("{name}: {bytes}\n")).collect();
-    assert_eq!(written, fs::read_to_string(archive("raft-messages.txt")).unwrap());
+    for (level, ..) in RELEASED {
+        assert_eq!(written, fs::read_to_string(fixture(level, "raft-messages.txt")).unwrap(), "level {level}");
+    }
 }
 
 fn encoded<T: Serialize>(value: &T) -> String {
@@ -121,7 +136,7 @@ macro_rules! forms_of {
 }
 
 /// The types are in several lists, because a list has only one form for each name, and some types share a name. Enums come before the types
-/// that hold them, so that the tracer sees all their variants. `WRITE_FORMS=1` writes the lists, for a new level.
+/// that hold them, so that the tracer sees all their variants. `WRITE_FORMS=LEVEL` writes the lists of a new level.
 #[test]
 fn no_form_of_a_released_level_changes() {
     let messages = forms_of!(
@@ -134,6 +149,8 @@ fn no_form_of_a_released_level_changes() {
         Campaign,
         Finding,
         ElectionMessage,
+        KeptRequest,
+        KeptResponse,
         Hello,
         Welcome,
         NodeFrame,
@@ -148,6 +165,7 @@ fn no_form_of_a_released_level_changes() {
         ImageAction,
         Matter,
         LetterAction,
+        LinkAction,
         ledger::Request,
         KvResult,
         RefusedWhy,
@@ -173,21 +191,36 @@ fn no_form_of_a_released_level_changes() {
         ImageAction,
         Matter,
         LetterAction,
+        LinkAction,
         ledger::Request,
         Command,
         Payload,
         Vote,
         LogId,
     );
-    let snapshot =
-        forms_of!(Address, SnapshotMeta, KvResult, Admission, ImageAction, LetterState, Matter, Ledger, Letters);
+    let snapshot = forms_of!(
+        Address,
+        SnapshotMeta,
+        KvResult,
+        Admission,
+        ImageAction,
+        LetterState,
+        Matter,
+        Ledger,
+        Letters,
+        Kept,
+        Links,
+        Resets
+    );
     let mut wrong = Vec::new();
     for (list, forms) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {
-        let path = archive(&format!("{list}.txt"));
-        if std::env::var_os("WRITE_FORMS").is_some() {
-            fs::write(&path, forms.iter().map(|(name, form)| format!("{name}: {form}\n")).collect::<String>()).unwrap();
+        let path = |level| fixture(level, &format!("{list}.txt"));
+        if let Ok(level) = std::env::var("WRITE_FORMS") {
+            let lines: String = forms.iter().map(|(name, form)| format!("{name}: {form}\n")).collect();
+            fs::write(path(level.parse().unwrap()), lines).unwrap();
         }
-        for line in fs::read_to_string(&path).unwrap().lines() {
+        let released = RELEASED.map(|(level, ..)| fs::read_to_string(path(level)).unwrap());
+        for line in released.iter().flat_map(|text| text.lines()) {
             let (name, form) = line.split_once(": ").unwrap();
             let was = serde_json::from_str(form).unwrap();
             if !forms.get(name).is_some_and(|is| keeps(&was, is)) {
