@@ -73,12 +73,13 @@ impl Page {
                 .add((header::CACHE_CONTROL, "no-store"));
             App::new()
                 .app_data(access.clone())
-                .wrap(from_fn(only_this_page))
+                .wrap(from_fn(require_same_origin))
                 .wrap(headers)
                 .route("/", file(files.html, "text/html; charset=utf-8"))
                 .route("/style.css", file(files.style, "text/css; charset=utf-8"))
                 .route("/script.js", file(files.script, "text/javascript; charset=utf-8"))
-                .service(web::scope("/api").configure(api.clone()))
+                // Deny by default: this scope matches every other request, however its path is spelled.
+                .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(api.clone())))
         };
         let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
@@ -112,36 +113,54 @@ struct Access {
 }
 
 impl Access {
-    /// Why a call is refused; `None` if it is let through.
-    fn fault(&self, headers: &HeaderMap, path: &str) -> Option<&'static str> {
+    /// Rejects requests that another site may have caused.
+    fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         let text = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
-        // Refuse foreign host names. Another site can point its name at this machine, and the browser would then take this page for a part
-        // of that site.
+        // Prevents DNS rebinding: another site can point its own host name at this machine.
         if !own.iter().any(|host| text(header::HOST) == Some(host.as_bytes())) {
-            return Some("this page is called by its address on this machine: use the one that was printed");
+            return Err("unknown host name: open the address that the command printed");
         }
         let is_own = |origin: &[u8]| own.iter().any(|host| origin == format!("http://{host}").as_bytes());
         if !text(header::ORIGIN).is_none_or(is_own) {
-            return Some("pages of other sites may do nothing here");
+            return Err("cross-origin requests are not allowed");
         }
+        Ok(())
+    }
+
+    fn check_code(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         // Hashes are compared in constant time.
-        let shown = headers.get(CODE).map(|code| blake3::hash(code.as_bytes()));
-        if path.starts_with("/api/") && shown != Some(blake3::hash(self.code.as_bytes())) {
-            return Some("the code is missing or of another run: open the address that was printed");
+        if headers.get(CODE).map(|code| blake3::hash(code.as_bytes())) != Some(blake3::hash(self.code.as_bytes())) {
+            return Err("the access code is missing or outdated: open the address that the command printed");
         }
-        None
+        Ok(())
     }
 }
 
-async fn only_this_page(
+async fn require_same_origin(
     access: web::Data<Access>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    match access.fault(request.headers(), request.path()) {
-        None => Ok(next.call(request).await?.map_into_left_body()),
-        Some(fault) => Ok(request.into_response(HttpResponse::Forbidden().body(fault)).map_into_right_body()),
+    call_if_allowed(access.check_origin(request.headers()), request, next).await
+}
+
+async fn require_code(
+    access: web::Data<Access>,
+    request: ServiceRequest,
+    next: Next<impl MessageBody + 'static>,
+) -> Result<ServiceResponse<impl MessageBody>, Error> {
+    call_if_allowed(access.check_code(request.headers()), request, next).await
+}
+
+async fn call_if_allowed(
+    verdict: Result<(), &'static str>,
+    request: ServiceRequest,
+    next: Next<impl MessageBody + 'static>,
+) -> Result<ServiceResponse<impl MessageBody>, Error> {
+    match verdict {
+        Ok(()) => Ok(next.call(request).await?.map_into_left_body()),
+        Err(reason) => Ok(request.into_response(HttpResponse::Forbidden().body(reason)).map_into_right_body()),
     }
 }
 
@@ -160,24 +179,20 @@ mod tests {
     #[test]
     fn only_the_printed_address_works() {
         let access = Access { port: 7001, code: "abc".to_owned() };
-        let fault = |fields: &[(&'static str, &str)], path: &str| access.fault(&headers(fields), path);
         let own = ("host", "127.0.0.1:7001");
-        assert_eq!(fault(&[own], "/"), None);
-        assert_eq!(fault(&[own, ("x-code", "abc")], "/api/a"), None);
-        assert_eq!(
-            fault(&[("host", "localhost:7001"), ("origin", "http://localhost:7001"), (CODE, "abc")], "/api/a"),
-            None
-        );
-        for (fields, path) in [
-            (vec![], "/"),
-            (vec![("host", "127.0.0.1:7002")], "/"),
-            (vec![("host", "evil.example:7001")], "/"),
-            (vec![own, ("origin", "http://evil.example")], "/"),
-            (vec![own, ("origin", "null"), ("x-code", "abc")], "/api/a"),
-            (vec![own], "/api/a"),
-            (vec![own, ("x-code", "abd")], "/api/a"),
-        ] {
-            assert!(fault(&fields, path).is_some(), "{fields:?} {path}");
+        for fields in [vec![own], vec![("host", "localhost:7001"), ("origin", "http://localhost:7001")]] {
+            assert_eq!(access.check_origin(&headers(&fields)), Ok(()));
         }
+        for fields in [
+            vec![],
+            vec![("host", "127.0.0.1:7002")],
+            vec![("host", "evil.example:7001")],
+            vec![own, ("origin", "http://evil.example")],
+            vec![own, ("origin", "null")],
+        ] {
+            assert!(access.check_origin(&headers(&fields)).is_err(), "{fields:?}");
+        }
+        assert_eq!(access.check_code(&headers(&[(CODE, "abc")])), Ok(()));
+        assert!(access.check_code(&headers(&[(CODE, "abd")])).is_err() && access.check_code(&headers(&[])).is_err());
     }
 }

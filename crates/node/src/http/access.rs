@@ -1,6 +1,7 @@
 //! Decides who may call which route, and checks the admin token.
 //!
-//! Each administrative route checks the token itself. Comparing paths would not be safe, because one path can be written in many ways.
+//! Authorization is middleware on each route, and on the fallback for unknown routes. It never compares path text, because a path can be
+//! spelled in many ways.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use actix_web::body::MessageBody;
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::Method;
 use actix_web::http::header::AUTHORIZATION;
-use actix_web::middleware::Next;
-use actix_web::{Error, HttpMessage, HttpRequest, web};
+use actix_web::middleware::{Next, from_fn};
+use actix_web::{Error, HttpMessage, HttpRequest, Route, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
@@ -47,6 +48,17 @@ impl Needs {
     }
 }
 
+/// Who verifies a user's signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verifier {
+    /// The middleware verifies the signer and the timestamp.
+    Middleware,
+    /// The middleware verifies the signer. The ledger verifies the timestamp, against the date of the log entry.
+    Ledger,
+    /// The handler verifies everything, because the signer is not a user yet.
+    Handler,
+}
+
 /// The settings that decide who may call which route.
 #[derive(Clone, Debug)]
 pub struct Access {
@@ -66,6 +78,20 @@ pub struct Access {
 }
 
 impl Access {
+    /// Wraps a route in the middleware that enforces `needs`.
+    pub(super) fn protect(&self, route: Route, needs: Needs, verifier: Verifier) -> Route {
+        match needs {
+            Needs::Token => route.wrap(from_fn(administrators_only)),
+            _ if needs == Needs::Nothing || verifier == Verifier::Handler || !self.every_call => route,
+            _ => route.wrap(from_fn(move |request: ServiceRequest, next: Next<_>| async move {
+                match authorize(&request, needs, verifier).await {
+                    Ok(()) => next.call(request).await,
+                    Err(refusal) => Ok(request.error_response(refusal)),
+                }
+            })),
+        }
+    }
+
     fn is_let_in(&self, shown: &str, needs: Needs) -> bool {
         let token = self.token.token();
         token.is(shown) || needs == Needs::LookElsewhere && token.for_looking().is(shown)
@@ -125,7 +151,7 @@ fn shown_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
 }
 
 /// Middleware of the administrative routes: refuses a request without the admin token.
-pub async fn administrators_only(
+async fn administrators_only(
     access: web::Data<Access>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
@@ -147,7 +173,7 @@ pub async fn administrators_only(
 
 /// What an administrative request does, for the events.
 fn deed(request: &ServiceRequest) -> String {
-    let path = request.path();
+    let path = request.match_info().as_str();
     let what = match path {
         backup::route::BACKUP => "a backup was taken",
         sharing::route::INVITATIONS => "somebody was invited",
@@ -174,29 +200,19 @@ fn caller_of(request: &HttpRequest) -> String {
     request.peer_addr().map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())
 }
 
-/// Checks the caller if every call needs the admin token or a user's signature. Public routes and registration need neither. If this node
-/// does not know the user, it first catches up with the leader.
-pub async fn authorize(
-    access: &Access,
-    node: &web::Data<Node>,
-    request: &ServiceRequest,
-    needs: Needs,
-) -> Result<(), Refusal> {
-    // Somebody who registers is not a user yet, and shows an invitation instead.
-    let registers = request.path() == sharing::route::USERS && request.method() == Method::POST;
-    if needs == Needs::Nothing || registers {
-        return Ok(());
-    }
-    match caller::claim(request.request())? {
-        Some(claim) if needs.is_for_users() => {
-            // For these two routes the ledger checks the time of the signature, against the date of the log entry.
-            if ![sharing::route::RIGHTS, sharing::route::KEYS].contains(&request.path()) {
+/// Requires a token, or a user's signature if `needs` accepts one. A node that does not know the user first catches up with the leader.
+async fn authorize(request: &ServiceRequest, needs: Needs, verifier: Verifier) -> Result<(), Refusal> {
+    let access = request.app_data::<web::Data<Access>>();
+    let access = access.ok_or_else(|| Refusal::new(ProblemCode::Internal, "the server has no access settings"))?;
+    match (caller::claim(request.request())?, request.app_data::<web::Data<Node>>()) {
+        (Some(claim), Some(node)) if needs.is_for_users() => {
+            if verifier == Verifier::Middleware {
                 caller::check_time(node, &claim)?;
             }
             let signer = node.rights.authenticate(claim).await?;
             request.extensions_mut().insert(signer);
+            Ok(())
         }
-        _ => access.check(request.request(), needs)?,
+        _ => access.check(request.request(), needs),
     }
-    Ok(())
 }

@@ -1,20 +1,19 @@
-//! The middleware that every request passes. Its steps, in order: the request's turn on the thread, the silence of a Failed node, the
-//! checks of `Host` and `Origin`, who may call (`access.rs`), the shedding of writes, the `x-leader` header, and the end of an old
-//! connection.
+//! The middleware that every request passes before routing. In order: fair scheduling, the silence of a Failed node, the `Host` and
+//! `Origin` checks, the `x-leader` header, and the connection age limit. Authorization (`access.rs`) and load shedding run after routing.
 
 use std::net::{IpAddr, SocketAddr};
 
-use actix_web::body::{EitherBody, MessageBody};
+use actix_web::body::{BoxBody, EitherBody, MessageBody};
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use actix_web::middleware::Next;
 use actix_web::{Error, HttpRequest, web};
 
-use super::access::{self, Access};
+use super::access::Access;
 use super::measured::{Kind, Measured};
 use super::refusal::{self, Refusal};
 use super::turns::Turns;
-use super::{addresses, body, routes, server};
+use super::{addresses, body, server};
 use crate::node::Node;
 use crate::protocol::job::route;
 use crate::protocol::kv;
@@ -54,21 +53,22 @@ pub async fn guard(
 async fn answer_unless_failed<B: MessageBody + 'static>(
     node: &web::Data<Node>,
     access: &web::Data<Access>,
-    mut request: ServiceRequest,
+    request: ServiceRequest,
     next: Next<B>,
 ) -> Result<ServiceResponse<EitherBody<B>>, Error> {
     let dropped = || Refusal::new(ProblemCode::Dropped, "the node failed meanwhile: send the request again");
     if let Some(over) = node.shared.until_failure_ends() {
         over.await;
         // Serve a watch even so: after a refusal, a browser's `EventSource` never connects again.
-        if request.path() != kv::route::WATCH {
+        if request.match_info().as_str() != kv::route::WATCH {
             return Ok(request.error_response(dropped()).map_into_right_body());
         }
     }
     let failures_before = node.shared.failures();
     // The command to fail is the only request that is answered although the node has failed.
-    let commands_failure = request.path() == route::FAIL;
-    let response = match check(node, access, &mut request).await {
+    let commands_failure = request.match_info().as_str() == route::FAIL;
+    let own = request.app_config().local_addr();
+    let response = match only_known_hosts(own, |name| node.is_named(name), access, request.request()) {
         Ok(()) => next.call(request).await?.map_into_left_body(),
         Err(refusal) => request.error_response(refusal).map_into_right_body(),
     };
@@ -84,17 +84,6 @@ async fn answer_unless_failed<B: MessageBody + 'static>(
         Some(redirection) => Ok(response.into_response(redirection).map_into_right_body()),
         None => Ok(response),
     }
-}
-
-/// Refuses a request that must not reach its handler.
-async fn check(node: &web::Data<Node>, access: &web::Data<Access>, request: &mut ServiceRequest) -> Result<(), Error> {
-    let own = request.app_config().local_addr();
-    only_known_hosts(own, |name| node.is_named(name), access, request.request())?;
-    if access.every_call {
-        let needs = routes::needs_at(request.path());
-        access::authorize(access, node, request, needs).await?;
-    }
-    shed_writes(node, request).await
 }
 
 /// Refuses a request that is meant for another cluster, and one with a foreign `Host` (DNS rebinding: a foreign name that points to this
@@ -134,13 +123,14 @@ pub(super) fn only_known_hosts(
 
 /// Backpressure: refuses writes to the store while too many wait. This comes before any other work on them, because the time for a refusal
 /// is lost for the writes that are answered. Many requests in one message may have reads among them, so only their writes are refused, later.
-async fn shed_writes(node: &Node, request: &mut ServiceRequest) -> Result<(), Error> {
-    if request.method().is_safe() || !request.path().starts_with(kv::route::KV) {
-        return Ok(());
-    }
-    let Some(problem) = node.ledger.refuses_writes() else { return Ok(()) };
+pub async fn shed_writes(
+    node: web::Data<Node>,
+    mut request: ServiceRequest,
+    next: Next<BoxBody>,
+) -> Result<ServiceResponse, Error> {
+    let Some(problem) = node.ledger.refuses_writes() else { return next.call(request).await };
     body::drain(request.extract::<web::Payload>().await?).await;
-    Err(Refusal::from(problem).into())
+    Ok(request.error_response(Refusal::from(problem)))
 }
 
 /// Whether a `Host` header names this node, with any port: by its own address, as loopback, or by a name that it is known by. A node that

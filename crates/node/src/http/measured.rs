@@ -31,7 +31,7 @@ const RESULTS: [&str; 3] = ["done", "refused", "failed"];
 impl Kind {
     /// None for requests that are not counted.
     pub fn of(request: &ServiceRequest) -> Option<Kind> {
-        let path = request.path();
+        let path = request.match_info().as_str();
         if path.starts_with(kv::route::KV) {
             return Some(if request.method() == Method::GET { Kind::Read } else { Kind::Write });
         }

@@ -109,8 +109,7 @@ pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Resu
                 .app_data(json.clone())
                 .app_data(web::QueryConfig::default().error_handler(refusal::bad_query))
                 .wrap(from_fn(guard::guard))
-                .configure(routes::register)
-                .default_service(web::to(refusal::no_such_route))
+                .configure(|config| routes::register(config, &access))
         };
         Server::start(listener, tls, &server::Bounds { threads, connections, connection_time }, app)
     };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, web};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -10,9 +11,9 @@ use super::body::{Json, SmallBytes};
 use super::refusal::Refusal;
 use super::responses::{Always, OfCommands, OfQueries, Unready};
 use super::{addresses, caller};
-use crate::node::{Need, Node};
+use crate::node::{Need, Node, Shared};
 use crate::protocol::election::ElectionResult;
-use crate::protocol::event::Event;
+use crate::protocol::event::{Event, EventKind};
 use crate::protocol::fault::LinkFault;
 use crate::protocol::job::{Announcement, EncryptionResponse, route};
 use crate::protocol::problem::{Problem, ProblemCode};
@@ -70,8 +71,41 @@ pub struct EventsQuery {
 /// What happened at the node
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
     responses((status = 200, description = "Its last events, at most 1,024, the oldest first", body = [Event]), OfQueries))]
-pub async fn events(node: web::Data<Node>, query: web::Query<EventsQuery>) -> HttpResponse {
-    HttpResponse::Ok().json(node.shared.events.since(query.since))
+pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<EventsQuery>) -> HttpResponse {
+    events_response(&node.shared, &request, &query)
+}
+
+pub fn events_response(shared: &Shared, request: &HttpRequest, query: &EventsQuery) -> HttpResponse {
+    let mut events = shared.events.since(query.since);
+    if is_client_0_1(request) {
+        events.retain(|event| is_known_to_client_0_1(&event.what));
+    }
+    HttpResponse::Ok().json(events)
+}
+
+/// Whether the request has the headers of client 0.1.0, which discards the whole list if one event has an unknown kind. Client 0.2.0
+/// names its cluster whenever it has the CA certificate, and later clients and other HTTP tools send a `User-Agent`.
+fn is_client_0_1(request: &HttpRequest) -> bool {
+    let headers = request.headers();
+    !headers.contains_key(USER_AGENT)
+        && !headers.contains_key(route::CLUSTER)
+        && headers.get(ACCEPT).is_some_and(|accept| accept == "*/*")
+}
+
+fn is_known_to_client_0_1(kind: &EventKind) -> bool {
+    matches!(
+        kind,
+        EventKind::StateChanged { .. }
+            | EventKind::Suspected { .. }
+            | EventKind::Elected(_)
+            | EventKind::CoordinatorKnown { .. }
+            | EventKind::HandedOver { .. }
+            | EventKind::CampaignRefused { .. }
+            | EventKind::HandOverRefused { .. }
+            | EventKind::Recovered { .. }
+            | EventKind::LinkFaults { .. }
+            | EventKind::Alarm { .. }
+    )
 }
 
 /// The elections that stand in the log

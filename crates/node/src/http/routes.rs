@@ -1,9 +1,7 @@
 //! The table of all routes: path, method, who may call, and the handler. Path and method come from the OpenAPI description of the handler,
 //! so the server and its documentation cannot differ.
 
-use std::collections::HashMap;
 use std::iter;
-use std::sync::LazyLock;
 
 use actix_web::guard::GuardContext;
 use actix_web::http::Method;
@@ -12,11 +10,12 @@ use actix_web::middleware::from_fn;
 use actix_web::{FromRequest, Handler, HttpRequest, Responder, Route, web};
 use utoipa::openapi::HttpMethod;
 
-use super::access::Needs;
+use super::access::{Access, Needs, Verifier};
 use super::{
-    access, backup, bulk, images, joint, kept, kv, letters, links, log, members, metrics, node, openapi, refusal,
+    backup, bulk, guard, images, joint, kept, kv, letters, links, log, members, metrics, node, openapi, refusal,
     sharing, upgrade, users, watch,
 };
+use crate::protocol::kv::route::KV;
 
 /// One method of one path.
 pub struct ApiRoute {
@@ -24,6 +23,7 @@ pub struct ApiRoute {
     pub path: String,
     pub method: HttpMethod,
     pub needs: Needs,
+    verifier: Verifier,
     route: Route,
 }
 
@@ -41,13 +41,13 @@ pub fn all() -> Vec<ApiRoute> {
         for_users(on::<node::__path_announcements, _, _>(node::announcements)),
         public(on::<users::__path_identity, _, _>(users::identity)),
         for_users(on::<users::__path_list, _, _>(users::list)),
-        signed(on::<users::__path_register, _, _>(users::register)),
-        signed(on::<users::__path_rotate, _, _>(users::rotate)),
+        signed(on::<users::__path_register, _, _>(users::register)).verified_by(Verifier::Handler),
+        signed(on::<users::__path_rotate, _, _>(users::rotate)).verified_by(Verifier::Ledger),
         administrative(on::<users::__path_invite, _, _>(users::invite)),
         administrative(on::<users::__path_expel, _, _>(users::expel)),
         administrative(on::<users::__path_reset, _, _>(users::reset)),
         signed(on::<sharing::__path_images, _, _>(sharing::images)),
-        signed(on::<sharing::__path_rights, _, _>(sharing::rights)),
+        signed(on::<sharing::__path_rights, _, _>(sharing::rights)).verified_by(Verifier::Ledger),
         signed(on::<sharing::__path_look, _, _>(sharing::look)),
         signed(on::<sharing::__path_header, _, _>(sharing::header)),
         signed(on::<letters::__path_list, _, _>(letters::list)),
@@ -90,7 +90,13 @@ where
     H::Output: Responder + 'static,
 {
     let method = D::methods().into_iter().next().unwrap_or(HttpMethod::Get);
-    ApiRoute { path: D::path(), method, needs: Needs::TokenElsewhere, route: Route::new().to(handler) }
+    ApiRoute {
+        path: D::path(),
+        method,
+        needs: Needs::TokenElsewhere,
+        verifier: Verifier::Middleware,
+        route: Route::new().to(handler),
+    }
 }
 
 fn public(served: ApiRoute) -> ApiRoute {
@@ -114,6 +120,10 @@ fn signed(served: ApiRoute) -> ApiRoute {
 }
 
 impl ApiRoute {
+    fn verified_by(self, verifier: Verifier) -> ApiRoute {
+        ApiRoute { verifier, ..self }
+    }
+
     /// The methods that this route answers: where GET is, also HEAD. The library then leaves out the body.
     fn methods(&self) -> Vec<Method> {
         match in_actix(&self.method) {
@@ -122,29 +132,27 @@ impl ApiRoute {
         }
     }
 
-    fn into_route(self) -> Route {
+    fn into_route(self, access: &Access) -> Route {
         let methods = self.methods();
+        let is_kv_write = self.path.starts_with(KV) && !in_actix(&self.method).is_safe();
         let route = self.route.guard(move |context: &GuardContext<'_>| methods.contains(&context.head().method));
-        match self.needs {
-            Needs::Token => route.wrap(from_fn(access::administrators_only)),
-            _ => route,
-        }
+        let route = if is_kv_write { route.wrap(from_fn(guard::shed_writes)) } else { route };
+        access.protect(route, self.needs, self.verifier)
     }
 }
 
-/// The credentials that a call of this path must show. The path is compared exactly as it was sent. One that is spelled differently is not
-/// in the table, and needs the token.
-pub fn needs_at(path: &str) -> Needs {
-    static BY_PATH: LazyLock<HashMap<String, Needs>> =
-        LazyLock::new(|| all().into_iter().map(|served| (served.path, served.needs)).collect());
-    BY_PATH.get(path).copied().unwrap_or(Needs::TokenElsewhere)
-}
-
-/// Adds all routes. A call with another method is refused, and `Allow` names the right ones.
-pub fn register(config: &mut web::ServiceConfig) {
+/// Adds all routes, and the fallback for unknown ones. A request with another method is rejected, and `Allow` lists the valid ones.
+pub fn register(config: &mut web::ServiceConfig, access: &Access) {
+    config.default_service(access.protect(
+        web::to(refusal::no_such_route),
+        Needs::TokenElsewhere,
+        Verifier::Middleware,
+    ));
     let mut routes = all().into_iter().peekable();
     while let Some(first) = routes.next() {
         let path = first.path.clone();
+        // Using the wrong method is not an administrative action.
+        let needs = if first.needs == Needs::Token { Needs::TokenElsewhere } else { first.needs };
         let others = iter::from_fn(|| routes.next_if(|next| next.path == path));
         let of_path: Vec<ApiRoute> = iter::once(first).chain(others).collect();
         let allowed = Allow(of_path.iter().flat_map(ApiRoute::methods).collect());
@@ -152,9 +160,11 @@ pub fn register(config: &mut web::ServiceConfig) {
             let allowed = allowed.clone();
             async { refusal::no_such_method(request).await.customize().insert_header(allowed) }
         };
+        let refuse = access.protect(web::to(refuse), needs, Verifier::Middleware);
         // A key may have slashes.
-        let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(web::to(refuse));
-        config.service(of_path.into_iter().fold(resource, |resource, served| resource.route(served.into_route())));
+        let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(refuse);
+        config
+            .service(of_path.into_iter().fold(resource, |resource, served| resource.route(served.into_route(access))));
     }
 }
 
@@ -168,18 +178,5 @@ fn in_actix(method: &HttpMethod) -> Method {
         HttpMethod::Head => Method::HEAD,
         HttpMethod::Patch => Method::PATCH,
         HttpMethod::Trace => Method::TRACE,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_methods_of_a_path_are_for_the_same_callers() {
-        let callers = |needs: Needs| (needs == Needs::Nothing, needs.is_for_users());
-        for ApiRoute { path, needs, .. } in all() {
-            assert_eq!(callers(needs_at(&path)), callers(needs), "{path}");
-        }
     }
 }

@@ -5,15 +5,17 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use actix_web::http::Method;
-use actix_web::{App, HttpRequest, HttpResponse, web};
+use actix_web::body::BoxBody;
+use actix_web::dev::{ServiceRequest, ServiceResponse};
+use actix_web::guard::{Any, Get, Head};
+use actix_web::middleware::{Next, from_fn};
+use actix_web::{App, Error, HttpRequest, HttpResponse, Route, web};
 use tokio::sync::Notify;
 
-use super::access::{Access, Needs};
-use super::node::EventsQuery;
+use super::access::{Access, Needs, Verifier};
 use super::refusal::Refusal;
 use super::server::{Bounds, Server};
-use super::{ServerSettings, guard, routes};
+use super::{ServerSettings, guard, node, refusal};
 use crate::node::Shared;
 use crate::protocol::job::route;
 use crate::protocol::problem::ProblemCode;
@@ -41,47 +43,58 @@ pub struct Standby {
 pub fn stand_by(listener: TcpListener, settings: ServerSettings, standby: Arc<Standby>) -> io::Result<Server> {
     let ServerSettings { access, tls, connections, connection_time } = settings;
     let (access, standby) = (web::Data::new(access), web::Data::from(standby));
-    let app = move || App::new().app_data(access.clone()).app_data(standby.clone()).default_service(web::to(answer));
+    let app = move || {
+        let read = || web::route().guard(Any(Get()).or(Head()));
+        let protect = |route: Route, needs| access.protect(route, needs, Verifier::Middleware);
+        App::new()
+            .app_data(access.clone())
+            .app_data(standby.clone())
+            .app_data(web::QueryConfig::default().error_handler(refusal::bad_query))
+            .wrap(from_fn(require_known_host))
+            .route(route::LIVEZ, read().to(node::livez))
+            .route(route::STATUS, protect(read().to(status), Needs::LookElsewhere))
+            .route(route::EVENTS, protect(read().to(events), Needs::LookElsewhere))
+            .route(route::SHUTDOWN, protect(web::post().to(shutdown), Needs::Token))
+            .route(route::RESTART, protect(web::post().to(restart), Needs::Token))
+            .default_service(web::to(not_active))
+    };
     Server::start(listener, tls, &Bounds { threads: 1, connections, connection_time }, app)
 }
 
-async fn answer(
-    request: HttpRequest,
+async fn require_known_host(
     access: web::Data<Access>,
     standby: web::Data<Standby>,
-) -> Result<HttpResponse, Refusal> {
+    request: ServiceRequest,
+    next: Next<BoxBody>,
+) -> Result<ServiceResponse, Error> {
     let is_named = |host: &str| standby.names.iter().any(|name| name.eq_ignore_ascii_case(host));
-    guard::only_known_hosts(standby.address, is_named, &access, &request)?;
+    guard::only_known_hosts(standby.address, is_named, &access, request.request())?;
+    next.call(request).await
+}
+
+async fn status(standby: web::Data<Standby>) -> HttpResponse {
+    HttpResponse::Ok().json(&standby.status)
+}
+
+async fn events(
+    standby: web::Data<Standby>,
+    request: HttpRequest,
+    query: web::Query<node::EventsQuery>,
+) -> HttpResponse {
+    node::events_response(&standby.shared, &request, &query)
+}
+
+async fn shutdown(standby: web::Data<Standby>) -> HttpResponse {
+    HttpResponse::Accepted().json(StandbyAnswer { node: standby.status.node, stood_by: true })
+}
+
+async fn restart(standby: web::Data<Standby>) -> HttpResponse {
+    standby.restart.notify_one();
+    shutdown(standby).await
+}
+
+async fn not_active(standby: web::Data<Standby>) -> Result<HttpResponse, Refusal> {
     let node = standby.status.node;
-    let may_call = || {
-        let needs = routes::needs_at(request.path());
-        let is_checked = needs == Needs::Token || access.every_call;
-        if is_checked { access.check(&request, needs) } else { Ok(()) }
-    };
-    let accepted = HttpResponse::Accepted().json(StandbyAnswer { node, stood_by: true });
-    match (request.method(), request.path()) {
-        (&Method::GET | &Method::HEAD, route::LIVEZ) => {
-            Ok(HttpResponse::Ok().content_type("text/plain; charset=utf-8").body("live\n"))
-        }
-        (&Method::GET | &Method::HEAD, route::STATUS) => {
-            may_call()?;
-            Ok(HttpResponse::Ok().json(&standby.status))
-        }
-        (&Method::GET | &Method::HEAD, route::EVENTS) => {
-            may_call()?;
-            let query = web::Query::<EventsQuery>::from_query(request.query_string());
-            let query = query.map_err(|error| Refusal::new(ProblemCode::BadRequest, error.to_string()))?;
-            Ok(HttpResponse::Ok().json(standby.shared.events.since(query.since)))
-        }
-        (&Method::POST, route::SHUTDOWN) => may_call().map(|()| accepted),
-        (&Method::POST, route::RESTART) => {
-            may_call()?;
-            standby.restart.notify_one();
-            Ok(accepted)
-        }
-        _ => {
-            let detail = format!("node {node} stands by: `client restart {node}` lets it take part again");
-            Err(Refusal::new(ProblemCode::NotActive, detail))
-        }
-    }
+    let detail = format!("node {node} stands by: `client restart {node}` lets it take part again");
+    Err(Refusal::new(ProblemCode::NotActive, detail))
 }

@@ -27,6 +27,7 @@ pub(in crate::client) fn connections(settings: &ClientSettings) -> Result<Client
     Client::builder()
         .tls_backend_preconfigured(tls(&settings.credentials.authorities).map_err(|error| setup(&error))?)
         .http1_only()
+        .user_agent(concat!("image-cloud/", env!("CARGO_PKG_VERSION")))
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
         .tcp_nodelay(true)
