@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use image_cloud::client::calls::fresh_id;
 use image_cloud::client::{ClientSettings, Cluster, NodeAddress};
 use image_cloud::config::newest_level;
+use image_cloud::config::secrets::{cluster_of_authority, read_certificates};
+use image_cloud::protocol::job::route;
 use image_cloud::protocol::kv::{Batch, BatchOperation};
 use image_cloud::protocol::level::Level;
 use image_cloud::time::{Moment, now};
@@ -19,11 +21,14 @@ use crate::common::{PATIENT, TestCluster, from_environment, wait_for};
 /// The log is so short that a node that was away gets a snapshot, even from a node of another release.
 const SHORT_LOG: &str = "[log]\nsnapshot_entries = 50\nkeep_entries = 5\n";
 
+/// The level of the last release.
+const PREVIOUS: Level = Level(8);
+
 /// Starts a node with the older release.
 fn spawn_old(cluster: &mut TestCluster, id: u16) {
     let old = old_program();
     let new = std::mem::replace(&mut cluster.program, old);
-    cluster.spawn_in(id, &[("CLOUD_NEWEST", "7".into())]);
+    cluster.spawn_in(id, &[("CLOUD_NEWEST", PREVIOUS.0.to_string().into())]);
     cluster.program = new;
 }
 
@@ -102,7 +107,7 @@ async fn nodes_get_a_new_release_one_by_one_and_can_go_back() {
     replace_program(&mut cluster, second, spawn_old).await;
     replace_program(&mut cluster, second, TestCluster::spawn).await;
     replace_program(&mut cluster, third, TestCluster::spawn).await;
-    assert_eq!(cluster.status_of(first).await.level, Level::OLDEST, "nothing is final by itself");
+    assert_eq!(cluster.status_of(first).await.level, PREVIOUS, "nothing is final by itself");
     let (_, said, _) = cluster.client("status").await;
     assert!(said.contains("`client upgrade finish`"), "{said}");
 
@@ -130,7 +135,7 @@ async fn nodes_get_a_new_release_one_by_one_and_can_go_back() {
     std::fs::rename(cluster.directory().join("data"), cluster.directory().join("new")).unwrap();
     let mut restore = Command::new(old_program());
     restore.args(["restore", "before.icb", "1", "--secrets", "new/cluster", "--config", "cluster.toml"]);
-    let output = restore.current_dir(cluster.directory()).env("CLOUD_NEWEST", "7").output().unwrap();
+    let output = restore.current_dir(cluster.directory()).env("CLOUD_NEWEST", PREVIOUS.0.to_string()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     spawn_old(&mut cluster, 1);
     cluster.settled().await;
@@ -156,4 +161,22 @@ async fn a_new_cluster_begins_with_the_newest_level_that_all_know() {
     cluster.settled().await;
     cluster.replicas_are_equal(&[2, 3, 4]).await;
     cluster.done("upgrade finish --yes").await;
+}
+
+/// Client 0.1.0 discards the whole event list if it contains an unknown kind.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_released_client_gets_only_event_kinds_that_it_can_parse() {
+    let cluster = TestCluster::start(1, "").await;
+    cluster.done(&format!("backup {}", cluster.directory().join("backup.icb").display())).await;
+    let events = async |request: fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder, name: &str| {
+        let get = reqwest::Client::new().get(cluster.url(1) + "/api/v1/events?since=1");
+        let get = if name.is_empty() { get } else { get.header(route::CLUSTER, name) };
+        let body = request(get).send().await.unwrap().text().await.unwrap();
+        (body.contains("\"elected\""), body.contains("\"administered\""))
+    };
+    let ca = read_certificates(&cluster.directory().join("data/cluster/ca.pem")).unwrap();
+    assert_eq!(events(|request| request, "").await, (true, false), "client 0.1.0");
+    assert_eq!(events(|request| request, &cluster_of_authority(&ca[0]).unwrap()).await, (true, true), "client 0.2.0");
+    assert_eq!(events(|request| request.header("user-agent", "curl/8"), "").await, (true, true), "curl");
+    assert!(cluster.client("events -o json").await.1.contains("\"administered\""));
 }

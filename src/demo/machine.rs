@@ -9,12 +9,10 @@ use crate::node::resources;
 use crate::time::{Moment, now};
 
 pub fn host() -> Host {
-    let memory_bytes = System::new().map_or(0, |mut system| {
-        system.refresh_memory();
-        system.total_memory()
-    });
+    let mut system = System::new();
+    system.refresh_memory();
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    Host { cores, memory_bytes, os: std::env::consts::OS }
+    Host { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
 }
 
 /// Measures what this process uses from a given moment on.

@@ -8,7 +8,8 @@
 //! 2. Nothing new is sent, logged or stored before the cluster has the level for it. The same goes for rules on which the nodes must agree:
 //!    what a command does in the ledger, and a limit there.
 //!
-//! A release that adds nothing needs no new level. Until a release is out, its level may still change.
+//! A release that adds nothing needs no new level. Levels 7 and 8 are frozen (`tests/levels/`). Level 9 may change until
+//! 0.3.0 is released.
 
 use std::fmt;
 
@@ -20,7 +21,7 @@ use utoipa::ToSchema;
 pub struct Level(pub u16);
 
 /// The first release of each level, the oldest first.
-const RELEASES: [(Level, &str); 2] = [(Level(7), "0.1.0"), (Level(8), "0.2.0")];
+const RELEASES: [(Level, &str); 3] = [(Level(7), "0.1.0"), (Level(8), "0.2.0"), (Level(9), "0.3.0")];
 
 impl Level {
     /// The level of data and answers that name none: release 0.1.0 wrote them.
@@ -30,9 +31,13 @@ impl Level {
     /// From this level on the cluster keeps pictures.
     pub const KEEPS_PICTURES: Level = Level(8);
     /// The newest level that this program knows.
-    pub const NEWEST: Level = Level(8);
+    pub const NEWEST: Level = Level(9);
     /// The first level at which all nodes admit newcomers with an invitation for a single name.
     pub const NAMED_INVITATIONS: Level = Level(8);
+    /// The first level whose snapshots record which blobs were withdrawn.
+    pub const WITHDRAWALS: Level = Level(9);
+    /// The first level whose nodes all find blobs in a per-cluster subdirectory.
+    pub const BLOB_SUBDIRECTORIES: Level = Level(9);
 }
 
 impl Default for Level {

@@ -32,7 +32,7 @@ const PIECE: usize = 256 << 10;
 /// Have the cluster keep a picture
 ///
 /// The body is a locked picture, locked once more under a key that the caller alone has, with its `Content-Length`. Its preview may follow. The answer comes when a majority
-/// of the nodes has it on disk. It is deleted after an hour unless an offer names it by then.
+/// of the nodes has it on disk. Unless an offer references it within an hour, it is quarantined and later deleted.
 #[utoipa::path(put, path = route::KEPT, operation_id = "kept_put", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),

@@ -12,10 +12,10 @@ const ROUTES: &str = "/proc/net/route";
 pub fn addresses() -> Vec<IpAddr> {
     // Where the system has no such table, all interfaces count.
     let routes = std::fs::read_to_string(ROUTES).unwrap_or_default();
-    let Ok(networks) = Networks::new_with_refreshed_list() else { return Vec::new() };
+    let networks = Networks::new_with_refreshed_list();
     let interfaces = networks.iter().map(|(name, network)| {
         let addresses = network.ip_networks().iter().map(|network| network.addr).collect();
-        (name.to_string_lossy().into_owned(), addresses)
+        (name.clone(), addresses)
     });
     at_home(&interfaces.collect(), &routes)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Serialize, Serializer};
 
 use crate::config::newest_level;
-use crate::core::ledger::{Kept, Ledger, Letters, Links, Resets};
+use crate::core::ledger::{Kept, Ledger, Letters, Links, Resets, Withdrawals};
 use crate::id::{ClusterId, MemberId};
 use crate::protocol::codec::{self, CodecError};
 use crate::protocol::election::ElectionResult;
@@ -34,6 +34,10 @@ pub struct State {
 /// The content of a snapshot from before the ledger had letters. Today's snapshots begin with the same fields.
 type WithoutLetters = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
+/// The snapshot formats of the frozen levels. Level 9 appends [`Withdrawals`] to that of level 8.
+type Level7 = (WithoutLetters, Letters);
+type Level8 = (u8, Level, Level7, Kept, Links, Resets);
+
 /// The first byte of a snapshot that names its level, which comes next. A snapshot of level 7 names none: it begins with 0 or 1, which says
 /// whether there is a cluster id.
 const NAMES_LEVEL: u8 = 2;
@@ -45,11 +49,13 @@ impl Serialize for State {
         let State { level, cluster_id, elections, ledger, removed } = self;
         let state = ((cluster_id, elections, ledger, removed), ledger.letters());
         if *level == Level::UNNAMED {
-            state.serialize(serializer)
-        } else {
-            let (kept, links, resets) = (ledger.letters().kept(), ledger.links(), ledger.resets());
-            (NAMES_LEVEL, level, state, kept, links, resets).serialize(serializer)
+            return state.serialize(serializer);
         }
+        let level_8 = (NAMES_LEVEL, level, state, ledger.letters().kept(), ledger.links(), ledger.resets());
+        if *level < Level::WITHDRAWALS {
+            return level_8.serialize(serializer);
+        }
+        (level_8, ledger.withdrawals()).serialize(serializer)
     }
 }
 
@@ -59,31 +65,26 @@ impl State {
     /// # Errors
     /// The bytes are not an encoded state, or belong to a level that this program does not know.
     pub fn from_snapshot(bytes: &[u8]) -> Result<State, CodecError> {
-        type Whole = (WithoutLetters, Letters);
-        let (mut links, mut resets) = (Links::default(), Resets::default());
-        let (level, ((cluster_id, elections, ledger, removed), letters)) = if bytes.first() == Some(&NAMES_LEVEL) {
-            // The level comes first, because the rest of a later one has another form.
-            if let [_, level, ..] = bytes
-                && Level(u16::from(*level)) > newest_level()
-            {
-                return Err(CodecError::Malformed(format!("it is the state of {}", Level(u16::from(*level)))));
+        let (level_8, withdrawals): (Level8, Withdrawals) = match *bytes {
+            [NAMES_LEVEL, level, ..] => match Level(level.into()) {
+                // Check the level first: the rest of a newer snapshot has an unknown format.
+                level if level > newest_level() => {
+                    return Err(CodecError::Malformed(format!("it is the state of {level}")));
+                }
+                level if level >= Level::WITHDRAWALS => codec::decode_snapshot(bytes)?,
+                _ => (codec::decode_snapshot(bytes)?, Withdrawals::default()),
+            },
+            _ => {
+                let without_letters =
+                    |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, Letters::default()));
+                let level_7 = codec::decode_snapshot::<Level7>(bytes).or_else(without_letters)?;
+                let (kept, links, resets, withdrawals) = Default::default();
+                ((NAMES_LEVEL, Level::UNNAMED, level_7, kept, links, resets), withdrawals)
             }
-            let (_, level, (first, letters), kept, stored) =
-                codec::decode_snapshot::<(u8, Level, Whole, Kept, (Links, Resets))>(bytes)?;
-            (links, resets) = stored;
-            (level, (first, letters.with_kept(kept)))
-        } else {
-            let state = codec::decode_snapshot::<Whole>(bytes);
-            let without_letters = |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, Letters::default()));
-            (Level::UNNAMED, state.or_else(without_letters)?)
         };
-        Ok(State {
-            level,
-            cluster_id,
-            elections,
-            ledger: ledger.with_letters(letters).with_links(links).with_resets(resets),
-            removed,
-        })
+        let (_, level, ((cluster_id, elections, ledger, removed), letters), kept, links, resets) = level_8;
+        let ledger = ledger.with_letters(letters.with_kept(kept)).with_links(links).with_resets(resets);
+        Ok(State { level, cluster_id, elections, ledger: ledger.with_withdrawals(withdrawals), removed })
     }
 
     /// Applies the command of log entry number `commit`, counted from 1.
@@ -112,6 +113,10 @@ impl State {
                 Outcome::Answered(writes.iter().map(&mut apply).collect())
             }
             Command::Level(level) => {
+                if self.level < Level::WITHDRAWALS && level >= Level::WITHDRAWALS {
+                    // Replicas may differ in this table until now, because older snapshots omit it.
+                    self.ledger = self.ledger.clone().with_withdrawals(Withdrawals::default());
+                }
                 self.level = self.level.max(level);
                 Outcome::Recorded
             }
@@ -229,11 +234,13 @@ mod tests {
         raise(&mut state, 8);
         raise(&mut state, 7);
         assert_eq!(state.level(), Level(8));
-        let later = [NAMES_LEVEL, 9, 0, 0];
-        assert!(State::from_snapshot(&later).unwrap_err().to_string().contains("level 9"));
+        let later = [NAMES_LEVEL, 99, 0, 0];
+        assert!(State::from_snapshot(&later).unwrap_err().to_string().contains("level 99"));
         let snapshot = codec::encode_snapshot(&state).unwrap();
         assert_eq!(State::from_snapshot(&snapshot).unwrap(), state);
         assert_eq!(snapshot[..2], [NAMES_LEVEL, 8]);
+        raise(&mut state, 9);
+        assert_eq!(State::from_snapshot(&codec::encode_snapshot(&state).unwrap()).unwrap(), state);
     }
 
     #[test]

@@ -50,8 +50,11 @@ impl KeptFiles {
 
     /// How many bytes the owner's files would have together with this one.
     pub fn bytes_with(&self, owner: UserId, file: KeptFile) -> u64 {
-        let is_new = !self.named.contains_key(&(owner, file));
-        self.bytes_of(owner).saturating_add(if is_new { file.bytes } else { 0 })
+        self.bytes_of(owner).saturating_add(if self.contains(owner, file) { 0 } else { file.bytes })
+    }
+
+    pub fn contains(&self, owner: UserId, file: KeptFile) -> bool {
+        self.named.contains_key(&(owner, file))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (UserId, KeptFile)> {
@@ -106,6 +109,10 @@ impl Kept {
     /// The file of the offer with this number.
     pub fn offer(&self, number: u64) -> Option<&KeptOffer> {
         self.offers.get(&number).map(|(_, offer)| offer)
+    }
+
+    pub(super) fn owner_and_file(&self, number: u64) -> Option<(UserId, KeptFile)> {
+        self.offers.get(&number).map(|(owner, offer)| (*owner, offer.file))
     }
 
     pub(super) fn footprint_bytes(&self) -> u64 {

@@ -217,3 +217,25 @@ fn a_file_is_kept_as_long_as_an_offer_names_it() {
     world.act(ALICE, LetterAction::Appear(Presence::default())).unwrap();
     assert_eq!(kept(&world), [], "the offer has ended");
 }
+
+#[test]
+fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
+    let mut world = World::new();
+    let file = KeptFile { hash: FileHash([1; 32]), bytes: 40 };
+    let withdrawn = |world: &World| world.ledger.withdrawals().date_of(file.hash);
+    world.act(ALICE, offer_kept(BOB, 1, file, 100)).unwrap();
+    world.act(ALICE, offer_kept(CAROL, 1, file, 100)).unwrap();
+    world.act(ALICE, LetterAction::Close { number: 1 }).unwrap();
+    assert_eq!(withdrawn(&world), None, "carol's offer is still open");
+    world.act(BOB, LetterAction::Close { number: 2 }).unwrap_err();
+    assert_eq!(withdrawn(&world), None, "the command was rejected");
+    world.act(CAROL, LetterAction::Close { number: 2 }).unwrap();
+    assert_eq!(withdrawn(&world), Some(Date(NOW)));
+
+    world.act(ALICE, offer_kept(BOB, 1, file, 100)).unwrap();
+    assert_eq!(withdrawn(&world), None, "the blob was shared again");
+    world.now += KEPT_MS;
+    world.act(ALICE, LetterAction::Appear(Presence::default())).unwrap();
+    assert!(world.ledger.kept_files().is_empty());
+    assert_eq!(withdrawn(&world), None, "expiry is not a withdrawal");
+}

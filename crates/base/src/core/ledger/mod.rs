@@ -20,6 +20,7 @@ mod stored;
 #[cfg(test)]
 mod tests;
 mod users;
+mod withdrawals;
 
 use std::collections::BTreeSet;
 
@@ -33,6 +34,7 @@ pub use self::kv::{PAGE_LIMIT, Page};
 pub use self::letters::{Letters, WrittenLetter};
 pub use self::links::{Links, OpenLink};
 pub use self::majority_clock::MajorityClock;
+pub use self::withdrawals::Withdrawals;
 
 use self::answers::{Answers, Known, WITHOUT_TRACE_KEPT_MS};
 use self::images::{Applied, Asked, BYTES_OF_AN_OWNER, Images};
@@ -46,7 +48,7 @@ use crate::protocol::kept::KeptFile;
 use crate::protocol::ledger::{
     Answer, Caller, Change, Done, KeyValue, KvOperation, Refused, RefusedWhy, Request, Stamp, Write,
 };
-use crate::protocol::letters::{LetterCommand, LetterDone, LetterState};
+use crate::protocol::letters::{LetterAction, LetterCommand, LetterDone, LetterState};
 use crate::protocol::links::{LONGEST_MS, LinkAction, LinkCommand, MOST_PICTURES, OPEN_LINKS, VIEW_MS};
 use crate::protocol::rights::{AuditEntry, ImageAction, ImageCommand, ImageRecord, WrapTerms};
 use crate::protocol::user::{Date, InvitationId, Signed, User};
@@ -85,6 +87,9 @@ pub struct Ledger {
     /// Stored separately, too.
     #[serde(skip)]
     links: Links,
+    /// Stored separately, from level 9.
+    #[serde(skip)]
+    withdrawals: Withdrawals,
 }
 
 impl Ledger {
@@ -97,6 +102,7 @@ impl Ledger {
         self.images.forget(self.latest_date);
         self.letters.forget(self.latest_date);
         self.links.forget(self.latest_date);
+        self.withdrawals.expire(date);
         let expired = self.table.expire(self.stamp);
         self.revision += u64::from(!expired.is_empty());
         self.answers.forget(self.stamp, ANSWERS_KEPT_MS);
@@ -199,7 +205,32 @@ impl Ledger {
         let (id, latest_date, entry_date) = (write.id, self.latest_date, self.entry_date);
         let kept_for_links = self.links.files().bytes_of(by);
         let commanded = Commanded { commit, by, id, command, latest_date, entry_date, kept_for_links };
-        self.letters.apply(&commanded, &mut self.images, |user| self.users.may_have_rights(user))
+        let closed_offer = match command.action {
+            LetterAction::Close { number } => self.letters.kept().owner_and_file(number),
+            _ => None,
+        };
+        let done = self.letters.apply(&commanded, &mut self.images, |user| self.users.may_have_rights(user))?;
+        if let Some((owner, file)) = closed_offer {
+            self.record_withdrawal(owner, file);
+        }
+        if let LetterAction::OfferKept { kept, .. } = &command.action
+            && self.references(by, kept.file)
+        {
+            self.withdrawals.remove(kept.file.hash);
+        }
+        Ok(done)
+    }
+
+    /// Whether an offer or a share link of `owner` references the blob.
+    fn references(&self, owner: UserId, file: KeptFile) -> bool {
+        self.letters.kept().files().contains(owner, file) || self.links.files().contains(owner, file)
+    }
+
+    /// Marks a blob for prompt deletion, unless its owner still shares it with someone else.
+    fn record_withdrawal(&mut self, owner: UserId, file: KeptFile) {
+        if !self.references(owner, file) {
+            self.withdrawals.insert(file.hash, self.entry_date);
+        }
     }
 
     /// Applies a command on links. Returns the number of the log entry that did it, which is an earlier one for a repeated view.
@@ -265,13 +296,18 @@ impl Ledger {
                 if known.is_none() {
                     self.letters.take_number(number);
                 }
+                new.files().for_each(|file| self.withdrawals.remove(file.hash));
                 self.links.remove(link.id);
                 self.links.insert(link.id, new);
                 numbered(number, LetterState::Open)
             }
             LinkAction::Close { number } => {
                 match self.links.numbered(by, *number) {
-                    Some(id) => self.links.remove(id),
+                    Some(id) => {
+                        let files: Vec<KeptFile> = self.links.get(id).into_iter().flat_map(OpenLink::files).collect();
+                        self.links.remove(id);
+                        files.into_iter().for_each(|file| self.record_withdrawal(by, file));
+                    }
                     // A repeated request finds nothing.
                     None if *number < self.letters.next_number() && self.letters.of_user(by, *number).is_none() => {}
                     None => return Err(RefusedWhy::NoSuchLetter),
@@ -311,6 +347,15 @@ impl Ledger {
     /// The same ledger with these links, which a snapshot stores separately.
     pub fn with_links(self, links: Links) -> Ledger {
         Ledger { links, ..self }
+    }
+
+    pub fn withdrawals(&self) -> &Withdrawals {
+        &self.withdrawals
+    }
+
+    /// The same ledger with these withdrawals, which a snapshot stores separately.
+    pub fn with_withdrawals(self, withdrawals: Withdrawals) -> Ledger {
+        Ledger { withdrawals, ..self }
     }
 
     pub fn letters(&self) -> &Letters {

@@ -1,8 +1,7 @@
 //! Pictures that the cluster keeps for their readers, so that the owner may be away.
 //!
-//! One rule: the directory follows the ledger. The ledger names the files of all open offers. Each minute a node gets what is named and
-//! missing from another node, and deletes what is not named, once its upload is an hour old. So a lost disk, a new node, a damaged file and the end of an offer
-//! need nothing else.
+//! The directory follows the ledger, which references the blobs of all open offers and share links. Once a minute, each node fetches the
+//! referenced blobs that it lacks from its peers, and collects garbage (`gc.rs`) in the directory that its cluster owns (`directory.rs`).
 //!
 //! ```text
 //! client (alice)             node 1                         node 2
@@ -16,10 +15,13 @@
 //!
 //! The file is locked twice (`identity/second_lock.rs`), so neither a node nor a stolen disk shows the picture.
 
+mod directory;
+mod gc;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,9 +34,11 @@ use tokio::time::{sleep, timeout};
 
 pub use self::store::{Arriving, KeptStore};
 
+use self::directory::BlobDirectory;
 use self::store::StoreError;
 use super::keys::Keys;
 use super::ledger::LedgerAccess;
+use crate::config::create_private_directory;
 use crate::id::{MemberId, UserId};
 use crate::protocol::event::EventKind;
 use crate::protocol::frame::time_on_the_way;
@@ -43,6 +47,7 @@ use crate::protocol::level::Level;
 use crate::protocol::membership::majority;
 use crate::protocol::problem::{Problem, ProblemCode};
 use crate::protocol::words::size;
+use crate::time::now;
 use crate::transport::{CallError, Links};
 
 /// How often the directory is compared with the ledger, and how soon after the node's start, or after an attempt that failed.
@@ -149,7 +154,8 @@ impl KeptPictures {
         if self.renew(file).await {
             return Ok((None, turn));
         }
-        Ok((Some(self.store.begin(file).await.map_err(refused)?), turn))
+        let directory = self.directory().await.map_err(refused)?;
+        Ok((Some(directory.store.begin(file).await.map_err(refused)?), turn))
     }
 
     /// Has the other nodes take a file that this node has. Returns when a majority of all nodes has it on disk.
@@ -190,7 +196,7 @@ impl KeptPictures {
     /// No node that answers has it.
     pub async fn check(&self, file: KeptFile) -> Result<(), Problem> {
         self.check_is_on()?;
-        if self.store.has(file) {
+        if self.renew(file).await {
             return Ok(());
         }
         let at_end = KeptRequest::Piece { file, from: file.bytes };
@@ -211,6 +217,10 @@ impl KeptPictures {
     /// There is no such offer, or no node has its file.
     pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, KeptFile, Turn), Problem> {
         let missing = |detail: String| Problem::new(ProblemCode::NotFound, detail);
+        // An offer's blob never changes, but a share link's list does, and a stale list may name images that were removed since.
+        if self.ledger.raft.read(|ledger| ledger.letters().kept().offer(offer).is_none()).1 {
+            self.ledger.read_barrier().await?;
+        }
         let file = self.ledger.raft.read(|ledger| ledger.kept_file(user, offer)).1;
         let file = file.ok_or_else(|| missing(format!("the cluster keeps no picture for offer {offer}")))?;
         let turn = Turn { _of_all: Self::turn(&self.turns).await?, _of_link: None };
@@ -241,10 +251,7 @@ impl KeptPictures {
 
     /// Opens a file that the ledger names. If it is not here, gets it from another node first.
     async fn open_file(&self, turn: Turn, file: KeptFile) -> Result<(File, KeptFile, Turn), Problem> {
-        let open = async || {
-            let store = self.store.clone();
-            spawn_blocking(move || store.open(file)).await.ok().flatten()
-        };
+        let open = async || self.with_blob(file, move |store| store.open(file)).await;
         let mut opened = open().await;
         if opened.is_none() {
             self.fetch_from_any(file).await?;
@@ -284,23 +291,66 @@ impl KeptPictures {
                 newer.map_or(KeptResponse::Missing, |(current, old)| KeptResponse::Keys { current, old })
             }
             KeptRequest::Piece { file, from } => {
-                let store = self.store.clone();
-                let piece = spawn_blocking(move || store.piece(file, from)).await.ok().flatten();
+                let piece = self.with_blob(file, move |store| store.piece(file, from)).await;
                 piece.map_or(KeptResponse::Missing, |piece| KeptResponse::Piece(piece.into()))
             }
         }
     }
 
-    /// Whether the file is here. If so, it stays for a while even if the ledger does not name it. The disk may be slow, and the calling
-    /// thread is that of Raft.
+    /// Whether this node has the blob. If so, restarts its grace period.
     async fn renew(&self, file: KeptFile) -> bool {
-        let store = self.store.clone();
-        spawn_blocking(move || store.renew(file)).await.unwrap_or(false)
+        self.with_blob(file, move |store| Some(store.renew(file))).await.unwrap_or(false)
+    }
+
+    /// Calls `access` if this node has the blob, restoring it from quarantine if necessary. Disk I/O stays off the caller's thread, which
+    /// also runs Raft.
+    async fn with_blob<T: Send + 'static>(
+        &self,
+        file: KeptFile,
+        access: impl FnOnce(&KeptStore) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        let directory = self.directory().await.ok()?;
+        spawn_blocking(move || directory.restore(file).then(|| access(&directory.store))?).await.ok()?
+    }
+
+    /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node runs.
+    async fn directory(&self) -> Result<BlobDirectory, StoreError> {
+        let cluster = self.ledger.raft.cluster_id();
+        let cluster =
+            cluster.ok_or_else(|| self.store.disk_error(io::Error::other("the node has not joined a cluster")))?;
+        let resolve = async || {
+            let (root, (_, ledger)) = (self.store.clone(), self.ledger.raft.ledger());
+            self.blocking(move || BlobDirectory::resolve(&root, cluster, || ledger.kept_files())).await
+        };
+        let directory = resolve().await?;
+        // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
+        if directory.is_owned || self.ledger.raft.level() < Level::BLOB_SUBDIRECTORIES {
+            return Ok(directory);
+        }
+        // Moving to a subdirectory is permanent, so it must not be decided from a stale ledger.
+        self.ledger
+            .read_barrier()
+            .await
+            .map_err(|problem| self.store.disk_error(io::Error::other(problem.to_string())))?;
+        let directory = resolve().await?;
+        if directory.is_owned {
+            return Ok(directory);
+        }
+        let subdirectory = BlobDirectory::subdirectory(&self.store, cluster);
+        self.blocking(move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory)).await
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let result = spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        result.map_err(|error| self.store.disk_error(error))
     }
 
     /// Gets a file from another node.
     async fn fetch(&self, from: MemberId, file: KeptFile) -> Result<(), FetchError> {
-        let mut arriving = self.store.begin(file).await?;
+        let mut arriving = self.directory().await?.store.begin(file).await?;
         let ask = async |first| self.links.kept(from, KeptRequest::Piece { file, from: first }, PIECE_LIMIT).await;
         let mut pieces = stream::iter((0..file.bytes).step_by(PIECE_BYTES as usize)).map(ask).buffered(PIECES_AHEAD);
         while let Some(piece) = pieces.next().await {
@@ -324,13 +374,23 @@ impl KeptPictures {
 
     /// Lets the directory follow the ledger, for as long as the node runs.
     pub async fn follow_ledger(&self) {
-        let mut pause = FIRST_PAUSE;
+        let node = self.ledger.shared.node();
+        let (mut pause, mut previous, mut has_warned) = (FIRST_PAUSE, now(), false);
         loop {
             sleep(pause).await;
-            pause = match self.compare().await {
-                Ok(()) => PAUSE,
+            let start = now();
+            // A longer gap means that the process was suspended, which is not running time.
+            let elapsed = start.since(std::mem::replace(&mut previous, start)).min(2 * PAUSE);
+            pause = match self.resync(elapsed).await {
+                Ok(Some(BlobDirectory { store, root, .. })) if store.directory != root && !has_warned => {
+                    has_warned = true;
+                    let (root, own) = (root.display(), store.directory.display());
+                    log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {own}");
+                    PAUSE
+                }
+                Ok(_) => PAUSE,
                 Err(problem) => {
-                    verbose!("node {}: the kept pictures stay as they are: {problem}", self.ledger.shared.node());
+                    verbose!("node {node}: blob resync postponed: {problem}");
                     (2 * pause).min(PAUSE)
                 }
             }
@@ -364,19 +424,28 @@ impl KeptPictures {
         }
     }
 
-    /// Deletes and gets files, so that the directory has what the ledger names.
-    async fn compare(&self) -> Result<(), Problem> {
-        // A node that is cut off does not know what is named now, and must delete nothing.
+    /// Collects garbage, and restores or fetches missing blobs. Returns the directory, unless the cluster has never stored a blob.
+    async fn resync(&self, elapsed: Duration) -> Result<Option<BlobDirectory>, Problem> {
+        // A partitioned node does not know which blobs are referenced now, and must not delete any.
         self.ledger.read_barrier().await?;
-        let (_, ledger) = self.ledger.raft.ledger();
-        let store = self.store.clone();
-        let tidied = spawn_blocking(move || store.tidy(&ledger.kept_files())).await;
-        let internal = |error: String| Problem::new(ProblemCode::Internal, error);
-        let missing = tidied.map_err(|error| internal(error.to_string()))?;
-        for file in missing.map_err(|error| internal(error.to_string()))? {
+        let (root, (_, ledger)) = (self.store.directory.clone(), self.ledger.raft.ledger());
+        let withdrawals = ledger.withdrawals().clone();
+        let inspect = move || Ok((ledger.kept_files(), root.exists()));
+        let (referenced, root_exists) = self.blocking(inspect).await.map_err(refused)?;
+        if referenced.is_empty() && !root_exists {
+            return Ok(None);
+        }
+        let (directory, node) = (self.directory().await.map_err(refused)?, self.ledger.shared.node());
+        let collect = move || {
+            gc::collect_garbage(&directory, node, &referenced, &withdrawals, elapsed)?;
+            let missing: Vec<KeptFile> = referenced.into_iter().filter(|file| !directory.restore(*file)).collect();
+            Ok((directory, missing))
+        };
+        let (directory, missing) = self.blocking(collect).await.map_err(refused)?;
+        for file in missing {
             self.fetch_from_any(file).await?;
         }
-        Ok(())
+        Ok(Some(directory))
     }
 }
 

@@ -1,15 +1,8 @@
-//! The kept files in a directory, each under the hash of its content. The nodes of one machine share the directory.
-//!
-//! ```text
-//! data/kept/HASH                a whole file; never changed
-//! data/kept/HASH.NUMBER.part    one that arrives
-//! ```
+//! Reads and writes the blobs in a directory. Each blob is named by the hash of its content.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, Timespec, Timestamps, UTIME_NOW, fallocate, futimens, statvfs};
 use thiserror::Error;
@@ -18,9 +11,6 @@ use tokio::io::AsyncWriteExt;
 use crate::config::{create_private_directory, sync_name};
 use crate::protocol::kept::{FileHash, KeptFile, PIECE_BYTES};
 use crate::protocol::words::size;
-
-/// How old the upload of a file must be before the file is deleted because the ledger does not name it: time enough to offer it.
-const UNNAMED: Duration = Duration::from_secs(3600);
 
 /// Why a file is not stored.
 #[derive(Debug, Error)]
@@ -42,7 +32,7 @@ pub struct KeptStore {
 }
 
 impl KeptStore {
-    fn path(&self, hash: FileHash) -> PathBuf {
+    pub(super) fn path(&self, hash: FileHash) -> PathBuf {
         self.directory.join(hash.to_string())
     }
 
@@ -116,35 +106,7 @@ impl KeptStore {
         Ok((path, part))
     }
 
-    /// Deletes what the ledger has not named for a while. Returns the named files that are missing here.
-    pub fn tidy(&self, named: &BTreeSet<KeptFile>) -> io::Result<BTreeSet<KeptFile>> {
-        let mut missing = named.clone();
-        let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(missing),
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            // Another node of this machine may have deleted it just now.
-            let Ok(there) = entry.metadata() else { continue };
-            // Whatever else lies here belongs to somebody else.
-            let name = entry.file_name();
-            let (name, is_part) = match name.to_str().and_then(|name| name.split_once('.')) {
-                None => (name.to_str(), false),
-                Some((hash, rest)) => (Some(hash), rest.ends_with("part")),
-            };
-            let Some(hash) = name.and_then(|name| name.parse().ok()) else { continue };
-            let is_named = !is_part && missing.remove(&KeptFile { hash, bytes: there.len() });
-            // A file from the future was written before the clock was set back.
-            let is_old = there.modified()?.elapsed().is_ok_and(|age| age > UNNAMED);
-            if !is_named && is_old {
-                let _ = fs::remove_file(entry.path());
-            }
-        }
-        Ok(missing)
-    }
-
-    fn disk_error(&self, source: io::Error) -> StoreError {
+    pub(super) fn disk_error(&self, source: io::Error) -> StoreError {
         StoreError::Disk { path: self.directory.clone(), source }
     }
 }
@@ -249,28 +211,6 @@ mod tests {
         put(&store, kept, b"picture").await.unwrap();
         fs::write(store.path(kept.hash), b"picturE").unwrap();
         assert!(store.piece(kept, 0).is_none());
-        assert_eq!(store.tidy(&[kept].into()).unwrap(), [kept].into());
-    }
-
-    #[tokio::test]
-    async fn a_file_without_a_name_in_the_ledger_goes_after_an_hour() {
-        let (_directory, store) = store();
-        let [named, fresh, old] = [b"named", b"fresh", b"older"].map(|content| file(content));
-        for (kept, content) in [(named, b"named"), (fresh, b"fresh"), (old, b"older")] {
-            put(&store, kept, content).await.unwrap();
-        }
-        let long_ago = |name: &Path| {
-            let hour = Timespec { tv_sec: 3600, tv_nsec: 0 };
-            futimens(File::open(name).unwrap(), &Timestamps { last_access: hour, last_modification: hour }).unwrap();
-        };
-        let foreign = store.directory.join("photo.png.part");
-        fs::write(&foreign, "mine").unwrap();
-        for path in [&store.path(named.hash), &store.path(old.hash), &foreign] {
-            long_ago(path);
-        }
-        assert!(store.tidy(&[named].into()).unwrap().is_empty());
-        assert!(store.has(named) && store.has(fresh) && !store.has(old) && foreign.exists());
-        assert!(store.renew(named) && store.tidy(&BTreeSet::new()).unwrap().is_empty());
-        assert!(store.has(named), "it was uploaded again just now");
+        assert!(!store.has(kept));
     }
 }

@@ -1,0 +1,202 @@
+//! Runs the blob garbage collector ([`blob_gc`](crate::core::blob_gc)) on a directory, and logs every change.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::directory::{BlobDirectory, QUARANTINE, ignore_not_found, list, write_atomically};
+use super::store::KeptStore;
+use crate::config::create_private_directory;
+use crate::core::blob_gc::{Action, Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob};
+use crate::core::ledger::Withdrawals;
+use crate::id::NodeId;
+use crate::protocol::kept::{FileHash, KeptFile};
+use crate::protocol::user::Date;
+use crate::protocol::words::count;
+use crate::time::unix_millis;
+
+const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
+
+/// Collects garbage, if the cluster owns the directory. `elapsed` is the node's running time since its previous collection.
+pub fn collect_garbage(
+    directory: &BlobDirectory,
+    node: NodeId,
+    referenced: &BTreeSet<KeptFile>,
+    withdrawals: &Withdrawals,
+    elapsed: Duration,
+) -> io::Result<()> {
+    if !directory.is_owned {
+        return Ok(());
+    }
+    // Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
+    let timers_file = directory.store.quarantine().join(format!("timers-{node}.json"));
+    // Lost timers restart the quarantine period, which is safe.
+    let stored = fs::read(&timers_file).ok().and_then(|json| serde_json::from_slice::<Collector>(&json).ok());
+    let before = stored.unwrap_or_default();
+    let mut collector = before.clone();
+    directory.store.collect(&mut collector, referenced, withdrawals, elapsed)?;
+    if collector != before {
+        write_atomically(&timers_file, &serde_json::to_vec(&collector)?)?;
+    }
+    Ok(())
+}
+
+impl KeptStore {
+    /// Quarantines unreferenced blobs, and returns the referenced ones that are missing.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    #[deprecated = "nodes collect garbage themselves"]
+    pub fn tidy(&self, named: &BTreeSet<KeptFile>) -> io::Result<BTreeSet<KeptFile>> {
+        self.collect(&mut Collector::default(), named, &Withdrawals::default(), Duration::ZERO)?;
+        Ok(named.iter().copied().filter(|file| !self.has(*file)).collect())
+    }
+
+    fn quarantine(&self) -> PathBuf {
+        self.directory.join(QUARANTINE)
+    }
+
+    fn collect(
+        &self,
+        collector: &mut Collector,
+        referenced: &BTreeSet<KeptFile>,
+        withdrawals: &Withdrawals,
+        elapsed: Duration,
+    ) -> io::Result<()> {
+        let now = Date(unix_millis());
+        let referenced: BTreeSet<FileHash> = referenced.iter().map(|file| file.hash).collect();
+        let mut unreferenced = Vec::new();
+        for (directory, is_quarantined) in [(self.directory.clone(), false), (self.quarantine(), true)] {
+            for file in list(&directory)? {
+                let (hash, modified) = (file.hash, file.modified);
+                if file.is_partial {
+                    if Duration::from_millis(now.0.saturating_sub(modified.0)) > UPLOAD_GRACE_PERIOD {
+                        // A leftover of a crash; the next collection tries again.
+                        let _ = fs::remove_file(&file.path);
+                    }
+                } else if !referenced.contains(&hash) {
+                    let withdrawn = withdrawals.date_of(hash);
+                    unreferenced.push(UnreferencedBlob { hash, modified, withdrawn, is_quarantined });
+                }
+            }
+        }
+        let mut quarantined = 0;
+        for (blob, action) in collector.step(now, elapsed, &unreferenced) {
+            match ignore_not_found(self.perform(&blob, action)) {
+                Ok(Some(())) => quarantined += u64::from(action == Action::Quarantine),
+                // Another node that shares the directory was faster.
+                Ok(None) => {}
+                Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
+            }
+        }
+        if quarantined > 0 {
+            log::warn!(
+                "moved {} to {}: deleted after {QUARANTINE_DAYS} days of running time unless referenced again",
+                count(quarantined, "unreferenced blob", "unreferenced blobs"),
+                self.quarantine().display()
+            );
+        }
+        Ok(())
+    }
+
+    fn perform(&self, blob: &UnreferencedBlob, action: Action) -> io::Result<()> {
+        let (live, quarantined) = (self.path(blob.hash), self.quarantine().join(blob.hash.to_string()));
+        let reason = match action {
+            Action::Quarantine => {
+                create_private_directory(&self.quarantine())?;
+                return fs::rename(live, quarantined);
+            }
+            Action::DeleteWithdrawn => "withdrawn",
+            Action::DeleteAfterQuarantine => "quarantine expired",
+        };
+        let path = if blob.is_quarantined { quarantined } else { live };
+        fs::remove_file(&path)?;
+        log::info!("deleted blob {} ({reason})", path.display());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::time::UNIX_EPOCH;
+
+    use super::*;
+    use crate::id::ClusterId;
+
+    const OLD: ClusterId = ClusterId([1; 32]);
+    const NEW: ClusterId = ClusterId([2; 32]);
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    fn root() -> (tempfile::TempDir, KeptStore) {
+        let temporary = tempfile::tempdir().unwrap();
+        let store = KeptStore { directory: temporary.path().join("kept"), reserved: 0 };
+        (temporary, store)
+    }
+
+    /// Stores a blob that was uploaded long ago.
+    fn put(store: &KeptStore, content: &str) -> KeptFile {
+        let hash = FileHash(*blake3::hash(content.as_bytes()).as_bytes());
+        fs::create_dir_all(&store.directory).unwrap();
+        fs::write(store.path(hash), content).unwrap();
+        File::open(store.path(hash)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        KeptFile { hash, bytes: content.len() as u64 }
+    }
+
+    /// Runs one collection as node `node` of `cluster`.
+    fn run(
+        root: &KeptStore,
+        cluster: ClusterId,
+        node: u16,
+        referenced: &[KeptFile],
+        elapsed: Duration,
+    ) -> BlobDirectory {
+        let referenced: BTreeSet<KeptFile> = referenced.iter().copied().collect();
+        let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
+        collect_garbage(&directory, NodeId(node), &referenced, &Withdrawals::default(), elapsed).unwrap();
+        directory
+    }
+
+    #[test]
+    fn a_cluster_leaves_the_blobs_of_another_cluster_alone() {
+        let (_temporary, root) = root();
+        assert!(run(&root, OLD, 1, &[], DAY).is_owned, "an empty directory is adopted");
+        let blob = put(&root, "old");
+        let other = run(&root, NEW, 1, &[], 30 * DAY);
+        assert!(root.has(blob) && other.store.directory != root.directory);
+
+        let others_blob = put(&other.store, "new");
+        run(&root, OLD, 1, &[blob], 30 * DAY);
+        assert!(root.has(blob) && other.store.has(others_blob));
+        assert!(other.restore(blob) && root.has(blob), "a referenced blob is linked, not moved");
+    }
+
+    #[test]
+    fn an_unmarked_directory_is_adopted_only_if_the_ledger_references_its_blobs() {
+        let (_temporary, root) = root();
+        let [known, unknown] = ["known", "unknown"].map(|content| put(&root, content));
+        assert!(!run(&root, NEW, 1, &[], 30 * DAY).is_owned);
+        assert_eq!(fs::read_dir(&root.directory).unwrap().count(), 2);
+
+        assert!(run(&root, OLD, 1, &[known], DAY).is_owned);
+        assert!(root.has(known) && !root.has(unknown));
+        assert_eq!(run(&root, OLD, 1, &[], DAY).store.directory, root.directory, "the owner is recorded");
+    }
+
+    #[test]
+    fn a_quarantined_blob_can_be_restored_for_seven_days_however_many_nodes_share_the_directory() {
+        let (_temporary, root) = root();
+        let directory = run(&root, OLD, 1, &[], DAY);
+        let [wanted, garbage] = ["wanted", "garbage"].map(|content| put(&root, content));
+        let unrelated = root.directory.join("photo.png.part");
+        fs::write(&unrelated, "not a blob").unwrap();
+        let run_all = |elapsed| (1..=3).for_each(|node| _ = run(&root, OLD, node, &[], elapsed));
+        [Duration::ZERO, Duration::ZERO, 3 * DAY, 3 * DAY].into_iter().for_each(run_all);
+        assert!(!root.has(wanted) && directory.restore(wanted));
+
+        run_all(DAY);
+        assert!(!directory.restore(garbage) && root.has(wanted) && unrelated.exists());
+    }
+}
