@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use crate::common::{picture, wait_for};
 use crate::sharing::Story;
@@ -9,7 +11,7 @@ use crate::sharing::Story;
 /// The kept files in a directory.
 fn kept(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).filter(|path| path.extension().is_none()).collect()
+    entries.map(|entry| entry.path()).filter(|path| path.is_file() && path.extension().is_none()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,4 +116,74 @@ async fn a_node_gets_the_pictures_that_it_lacks() {
     fs::remove_dir_all(story.cluster.directory().join("data/kept")).unwrap();
     story.done("fetch all --user bob -o @bob/").await;
     assert!(story.read("bob/locked_photo.png") == story.read("locked_photo.png"));
+}
+
+/// Makes the blobs look old, so that the upload grace period does not protect them.
+fn backdate(directory: &Path) {
+    kept(directory).iter().for_each(|blob| fs::File::open(blob).unwrap().set_modified(UNIX_EPOCH).unwrap());
+}
+
+/// Replaces the stopped node's data with a backup, and starts the node.
+async fn restore(story: &mut Story, backup: &str) {
+    story.cluster.wipe(1);
+    let mut command = Command::new(&story.cluster.program);
+    command.arg("restore").arg(story.path(backup)).args(["1", "--config", "cluster.toml"]);
+    let output = command.current_dir(story.cluster.directory()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    story.cluster.spawn(1);
+    story.cluster.settled().await;
+}
+
+async fn wait_for_log(story: &Story, text: &str) {
+    wait_for(text, async || story.cluster.log(1).contains(text).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_new_cluster_nor_an_older_backup_deletes_blobs() {
+    let mut story = Story::on_nodes(1, &["alice", "bob"], "").await;
+    let directory = story.cluster.directory().join("data/kept");
+    story.cluster.done(&format!("backup {}", story.path("older.icb").display())).await;
+    story.done("share @photo.png --to bob=1 --user alice").await;
+    story.cluster.done(&format!("backup {}", story.path("newer.icb").display())).await;
+    story.cluster.stop(1).await;
+    backdate(&directory);
+
+    story.cluster.wipe(1);
+    story.cluster.spawn(1);
+    story.cluster.settled().await;
+    for command in ["register carol", "share @photo.png --link Grandma --user carol"] {
+        story.done(command).await;
+    }
+    wait_for_log(&story, "belongs to another cluster").await;
+    story.cluster.stop(1).await;
+    assert_eq!(kept(&directory).len(), 1, "the new cluster neither adds nor removes blobs here");
+
+    restore(&mut story, "older.icb").await;
+    wait_for_log(&story, "moved 1 unreferenced blob").await;
+    story.cluster.stop(1).await;
+    assert_eq!((kept(&directory).len(), kept(&directory.join("quarantine")).len()), (0, 1));
+
+    restore(&mut story, "newer.icb").await;
+    story.done("fetch all --user bob -o @bob/").await;
+    assert!(story.read("bob/locked_photo.png") == story.read("locked_photo.png"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawn_blobs_are_deleted_at_the_next_collection_and_logged() {
+    let mut story = Story::on_nodes(1, &["alice", "bob"], "").await;
+    let directory = story.cluster.directory().join("data/kept");
+    story.done("share @photo.png --to bob=1 --user alice").await;
+    let still_shared = kept(&directory);
+    fs::write(story.path("oops.png"), picture(9)).unwrap();
+    story.done("share @oops.png --to bob=1 --link Grandma --user alice").await;
+    assert_eq!(kept(&directory).len(), 4, "two offers, and a link with its list");
+    story.done("withdraw 2 3 --user alice").await;
+
+    // A node collects garbage shortly after it starts.
+    story.cluster.stop(1).await;
+    story.cluster.spawn(1);
+    let deletions = || story.cluster.log(1).matches("(withdrawn)").count();
+    wait_for("three deletions are logged", async || (deletions() == 3).then_some(())).await;
+    assert_eq!(kept(&directory), still_shared);
+    assert!(!directory.join("quarantine").exists());
 }

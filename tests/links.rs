@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::common::{DEADLINE, wait_for};
+use crate::common::{DEADLINE, picture, wait_for};
 use crate::sharing::Story;
 use thirtyfour::prelude::*;
 
@@ -31,7 +31,8 @@ impl Opened {
     fn new(story: &Story, url: &str) -> Opened {
         let secret = LinkSecret::parse(url.trim().split_once('#').unwrap().1).unwrap();
         let port = |node| story.cluster.http_address(node).port() + 2000;
-        let nodes = (1..=3).map(|node| format!("http://127.0.0.1:{}", port(node))).collect();
+        let nodes =
+            story.cluster.running().into_iter().map(|node| format!("http://127.0.0.1:{}", port(node))).collect();
         Opened { http: reqwest::Client::builder().timeout(DEADLINE).build().unwrap(), secret, nodes }
     }
 
@@ -51,15 +52,19 @@ impl Opened {
 
     async fn file(&self, hash: &str) -> Vec<u8> {
         let token = BASE64_STANDARD.encode(self.secret.token());
-        let request = self.http.get(format!("{}/kept/{hash}", self.nodes[1]));
+        let request = self.http.get(format!("{}/kept/{hash}", self.nodes[1 % self.nodes.len()]));
         let answer = request.header("authorization", format!("Image-Cloud-Link {token}")).send().await.unwrap();
         answer.bytes().await.unwrap().to_vec()
     }
 
+    async fn list(&self) -> Value {
+        let list = self.file(&self.look().await.unwrap().list.to_string()).await;
+        serde_json::from_slice(&self.secret.list_key().open_one_of_several(&list).unwrap()).unwrap()
+    }
+
     /// The header of the link's only picture, in base64.
     async fn header(&self) -> String {
-        let list = self.file(&self.look().await.unwrap().list.to_string()).await;
-        let list: Value = serde_json::from_slice(&self.secret.list_key().open_one_of_several(&list).unwrap()).unwrap();
+        let list = self.list().await;
         let picture = &list["pictures"][0];
         let key = BASE64_STANDARD.decode(picture["key"].as_str().unwrap()).unwrap();
         let locked = self.file(picture["file"].as_str().unwrap()).await;
@@ -157,6 +162,58 @@ async fn whoever_has_a_link_gets_more_views_by_name() {
     story.done("grant @photo.png 3 --views 1 --user alice").await;
     let said = story.ends(3, "grant @photo.png Nobody --views 1 --user alice").await;
     assert!(said.contains("no user Nobody"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_removed_from_an_album_stays_removed_from_its_link() {
+    let story = Story::on_nodes(1, &["alice"], "").await;
+    fs::write(story.path("a-secret.png"), picture(1)).unwrap();
+    fs::write(story.path("b-secret.png"), picture(2)).unwrap();
+    // Alice encrypts one image on her other computer, so this one does not know its original.
+    story.done("keys export --user alice -o @alice.toml").await;
+    for command in ["keys import @alice.toml", "encrypt @b-secret.png --owner alice -o @locked_b-secret.png"] {
+        story.cluster.done(&format!("{}-laptop", story.words(command))).await;
+    }
+    let create = "album Trip @photo.png @a-secret.png @locked_b-secret.png --link Grandma=3 --user alice";
+    let link = Opened::new(&story, &story.client(create).await.1);
+    let assert_only_photo = async |views| {
+        let (look, list) = (link.look().await.unwrap(), link.list().await.to_string());
+        assert_eq!(left(&look).into_iter().filter(|left| *left > 0).collect::<Vec<_>>(), [views]);
+        assert!(list.contains("photo") && !list.contains("secret"), "{list}");
+        assert!(!story.done("links --user alice").await.contains("secret"));
+    };
+
+    story.done("album Trip --remove a-secret.png --remove locked_b-secret.png --user alice").await;
+    assert_only_photo(3).await;
+    story.done("album Trip --link Grandma=5 --user alice").await;
+    story.ends(3, "grant @a-secret.png Grandma --views 1 --user alice").await;
+    assert_only_photo(5).await;
+
+    story.done("album Trip @a-secret.png --user alice").await;
+    assert_eq!(left(&link.look().await.unwrap()).iter().sum::<u64>(), 10, "an image can be added again");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_share_page_sanitizes_file_names_like_the_client() {
+    let Some(browser) = Browser::start().await else { return };
+    let story = Story::on_nodes(1, &["alice"], "").await;
+    fs::write(story.path(".bash_aliases"), "GIF89a not an image").unwrap();
+    let create = "album Trip @.bash_aliases @photo.png --link Grandma --user alice";
+    let url = story.client(create).await.1;
+    story.done("album Trip --remove photo.png --user alice").await;
+    browser.goto(url.trim()).await.unwrap();
+    browser.shows("h1", "alice has sent you a picture").await;
+    browser.shows("button", "Show the picture").await.click().await.unwrap();
+    let download = browser.shows("a", "Save it").await.attr("download").await.unwrap();
+    assert_eq!(download.as_deref(), Some("bash_aliases.gif"));
+
+    let cases: Value = serde_json::from_str(include_str!("../crates/image/tests/file_names.json")).unwrap();
+    let script = "const [cases, done] = arguments;
+        import('/script.js').then(({ safeFileName }) => done(cases.map((each) =>
+            safeFileName(each.name, Uint8Array.from(each.content_latin1, (letter) => letter.charCodeAt(0))))));";
+    let names = browser.execute_async(script, vec![cases.clone()]).await.unwrap();
+    let expected: Value = cases.as_array().unwrap().iter().map(|case| case["expected"].clone()).collect();
+    assert_eq!(*names.json(), expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,6 +28,7 @@ mod operators;
 mod partition;
 mod peers;
 mod people;
+mod privacy;
 mod processes;
 mod refusals;
 mod rights;

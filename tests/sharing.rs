@@ -26,7 +26,11 @@ impl Story {
 
     /// Like [`Story::begin`], with more text in the configuration.
     pub async fn begin_with(people: &[&str], more: &str) -> Story {
-        let cluster = TestCluster::start(3, &format!("{PATIENT}{more}")).await;
+        Story::on_nodes(3, people, more).await
+    }
+
+    pub async fn on_nodes(nodes: u16, people: &[&str], more: &str) -> Story {
+        let cluster = TestCluster::start(nodes, &format!("{PATIENT}{more}")).await;
         let directory = tempfile::tempdir().unwrap();
         let original = picture(7);
         fs::write(directory.path().join("photo.png"), &original).unwrap();

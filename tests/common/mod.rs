@@ -2,6 +2,7 @@
 
 #![allow(dead_code, unused_imports, reason = "each test file uses a part of this harness")]
 
+pub mod pages;
 pub mod schema;
 pub mod wait;
 
@@ -81,7 +82,11 @@ impl TestCluster {
             text += &format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n");
         }
         fs::write(directory.path().join("cluster.toml"), text + more).unwrap();
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(10)).build().unwrap();
+        let http = reqwest::Client::builder()
+            .user_agent("image-cloud-tests")
+            .timeout(Duration::from_secs(10))
+            .build()
+            .unwrap();
         let program = env!("CARGO_BIN_EXE_cloud-node").into();
         let (nodes, processes) = (BTreeMap::new(), Processes::default());
         TestCluster { directory, ports, nodes, processes, http, program }

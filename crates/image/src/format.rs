@@ -120,6 +120,10 @@ impl Format {
         }
     }
 
+    pub(crate) fn has_extension(self, extension: &str) -> bool {
+        self.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension))
+    }
+
     /// The extension for such a file: that of `name` if it is one for this kind, else the usual one.
     pub fn extension(self, name: &str) -> &'static str {
         let own = name.rsplit_once('.').map_or("", |(_, own)| own);

@@ -6,6 +6,7 @@ use crate::carrier::plan;
 use crate::carrier::write::{bound, write};
 use crate::cover::Cover;
 use crate::error::ImageError;
+use crate::file_name::base_name;
 use crate::format::Format;
 use crate::header::{DataKey, Header, LONGEST_NAME, TAG_BYTES, Terms, Wrap};
 use crate::keys::{ClusterId, ClusterKey, ImageNonce};
@@ -132,10 +133,10 @@ fn encrypt(original: &[u8], header: &Header, data_key: &DataKey, data: &mut [u8]
     padding.fill(0);
 }
 
-/// The last component of a path, without anything that could make it more than a file name.
+/// The name to store in a header or to display: the last component of a path, without control or text direction characters. Use
+/// [`safe_file_name`](crate::safe_file_name) to create a file.
 pub fn file_name(name: &str) -> String {
-    let last = name.rsplit(['/', '\\']).next().unwrap_or_default();
-    let clean: String = last.chars().filter(|letter| !letter.is_control()).collect();
+    let clean = base_name(name);
     if clean.chars().all(|letter| letter == '.') { "image".to_owned() } else { clean }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::exit::{CommandError, Exit};
 use crate::files::{is_pipe, pictures_in, read};
 use crate::identity::UserArguments;
-use crate::lock::{Owner, Readers, all_of, places, readers};
+use crate::lock::{Encryption, Owner, Readers, all_of, places, readers};
 use crate::output::{Format, json_line, new_table, print_line, print_table};
 use crate::picture_links::{LinkArgument, USUAL, name_of_link, say_link};
 use crate::request::{Force, OutputArguments};
@@ -113,6 +113,8 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     if delete {
         return changing.delete().await;
     }
+    // Finishes removals that an older release left incomplete, before new views could reopen those images.
+    changing.prune_links().await?;
     // A picture that fails must not keep the others out of the links.
     let shared = changing.share(added, readers).await;
     for link in &link {
@@ -176,7 +178,7 @@ impl Changing {
         let places = places(pictures, &output, |input| input.parent().unwrap_or(Path::new("")))?;
         let extras = Extras { is_kept: true, preview: self.album.preview, album: Some(self.album.name.clone()) };
         let sharing = Sharing { to, ..Sharing::default() };
-        let owner = Owner::new(self.person.clone(), sharing, false, self.limits.clone()).await?;
+        let owner = Owner::new(self.person.clone(), sharing, Encryption::Local, self.limits.clone()).await?;
         let sharer = Sharer::new(owner, extras, self.limits.clone()).await?;
         let shared = sharer.share(&places).await;
         self.album.pictures.extend(sharer.shared());
@@ -189,6 +191,11 @@ impl Changing {
         let copy = async |kept: &KeptPicture| {
             let file = read_locked_file(kept.clone(), &self.limits)?;
             let original = self.person.open_own(&file).await?;
+            if kept.original.is_none() {
+                self.person
+                    .identity
+                    .keep(&KeptPicture { original: Some(OriginalHash::of(&original)), ..kept.clone() })?;
+            }
             Ok(SentCopy::of(&kept.name, original.into(), false, &self.limits)?)
         };
         collect(kept, copy, |_| ()).await.all()
@@ -199,7 +206,7 @@ impl Changing {
         let kept = self.kept()?;
         if let Some(own) = self.link_for(&link.name).await? {
             let left = link.views.unwrap_or(MOST_VIEWS);
-            self.change_link(own.id, |_| true, ImageAction::SetQuota { user: own.id, left }).await?;
+            self.change_link(own.id, ImageAction::SetQuota { user: own.id, left }).await?;
             self.album.links.entry(own.number).or_default().views = link.views;
             self.keep()?;
             eprintln!("{} has a link to {} already, with new views:", link.name, self.album.name);
@@ -281,14 +288,51 @@ impl Changing {
         for reader in self.album.readers.keys().cloned().collect::<Vec<_>>() {
             self.take_back(&reader, &kept).await?;
         }
-        let links = self.person.links().await?;
-        for link in links.iter().filter(|link| self.album.links.contains_key(&link.number)) {
-            let is_same = |other: &KeptPicture| kept.iter().any(|kept| kept.original == other.original);
-            self.change_link(link.id, is_same, ImageAction::Revoke { user: link.id }).await?;
-        }
         self.album.pictures.retain(|image| !kept.iter().any(|kept| kept.image == *image));
+        self.prune_links().await?;
         eprintln!("{name} is not in {} any more", self.album.name);
+        Ok(())
+    }
+
+    /// Removes every image that is not in the album from the album's links, then saves the album.
+    async fn prune_links(&mut self) -> Result<(), CommandError> {
+        if !self.album.links.is_empty() {
+            // A link has its own copy of each image. The hash of the original connects the two.
+            let (mut originals, mut unidentified) = (BTreeSet::new(), Vec::new());
+            for kept in self.kept()? {
+                match self.original_hash(&kept).await? {
+                    Some(hash) => _ = originals.insert(hash),
+                    None => unidentified.push(PathBuf::from(kept.name).with_extension("")),
+                }
+            }
+            let is_in_album = |copy: &KeptPicture| {
+                copy.original.as_ref().is_some_and(|hash| originals.contains(hash))
+                    || unidentified.contains(&Path::new(&copy.name).with_extension(""))
+            };
+            let records = self.person.identity.pictures()?;
+            for link in self.person.links().await?.iter().filter(|link| self.album.links.contains_key(&link.number)) {
+                let is_stale = |copy: &&KeptPicture| link.rights.contains_key(&copy.image) && !is_in_album(copy);
+                let stale: Vec<KeptPicture> = records.iter().filter(is_stale).cloned().collect();
+                if !stale.is_empty() {
+                    self.person.remove_from_link(link, &stale, &self.limits).await?;
+                }
+            }
+        }
+        let Album { pictures, links, .. } = &mut self.album;
+        links.values_mut().for_each(|link| link.pictures.retain(|image| pictures.contains(image)));
         self.keep()
+    }
+
+    /// The hash of an image's original. An image that was encrypted on another computer is decrypted once to compute it. `None` if that
+    /// is impossible because its file is gone.
+    async fn original_hash(&self, kept: &KeptPicture) -> Result<Option<OriginalHash>, CommandError> {
+        if kept.original.is_some() {
+            return Ok(kept.original.clone());
+        }
+        let Ok(file) = read_locked_file(kept.clone(), &self.limits) else { return Ok(None) };
+        let original = Some(OriginalHash::of(&self.person.open_own(&file).await?));
+        self.person.identity.keep(&KeptPicture { original: original.clone(), ..kept.clone() })?;
+        Ok(original)
     }
 
     /// Takes everything back, and forgets the album.
@@ -306,16 +350,10 @@ impl Changing {
         Ok(())
     }
 
-    /// Changes the right of a link to those of its pictures that are meant.
-    async fn change_link(
-        &self,
-        link: UserId,
-        is_meant: impl Fn(&KeptPicture) -> bool,
-        action: ImageAction,
-    ) -> Result<(), CommandError> {
+    /// Changes a link's permission for each of its images.
+    async fn change_link(&self, link: UserId, action: ImageAction) -> Result<(), CommandError> {
         for kept in self.person.identity.pictures()? {
-            let is_of_link = kept.link.as_ref().is_some_and(|(id, _)| *id == link);
-            if is_of_link && is_meant(&kept) {
+            if kept.link.as_ref().is_some_and(|(id, _)| *id == link) {
                 self.act(&kept, action).await?;
             }
         }

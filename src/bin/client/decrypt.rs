@@ -10,9 +10,9 @@ use crate::request::{OutputArguments, one_file_for_several};
 use crate::sealed;
 use crate::several::ask;
 use crate::target::TargetArguments;
-use image_cloud::client::people::sink::{fitting, is_directory};
+use image_cloud::client::people::sink::is_directory;
 use image_cloud::config::secrets::{self, ClusterKeys};
-use image_cloud::image::{self, ClusterKey, Format, KeyRing, Unsealed};
+use image_cloud::image::{self, ClusterKey, KeyRing, Unsealed};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
@@ -57,14 +57,9 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     ask(&pictures, open, |(_, line)| eprintln!("{line}")).await.summary("opened", "pictures")
 }
 
-/// Returns the original's own name. The person who locked the picture chose it freely, so its extension is made to fit the media type: a
-/// browser must not take a picture for a page.
+/// The default output name. Whoever encrypted the image chose its name, so the name is sanitized.
 fn default_name(opened: &Unsealed) -> PathBuf {
-    let Unsealed { name, media_type, .. } = opened;
-    let extension = Format::extension_of(media_type, name);
-    let fits = name.rsplit_once('.').is_none_or(|(_, own)| own.eq_ignore_ascii_case(extension));
-    let name = if fits { format!("decrypted_{name}") } else { format!("decrypted_{name}.{extension}") };
-    PathBuf::from(fitting(&name))
+    format!("decrypted_{}", image::safe_file_name(&opened.name, &opened.original)).into()
 }
 
 #[cfg(test)]
@@ -77,11 +72,11 @@ mod tests {
         for (sealed, expected) in [
             ("cat.jpg", "decrypted_cat.jpg"),
             ("DSC1.JPEG", "decrypted_DSC1.JPEG"),
-            ("image", "decrypted_image"),
+            ("image", "decrypted_image.jpg"),
             ("cat.html", "decrypted_cat.html.jpg"),
         ] {
             let (name, media_type) = (sealed.to_owned(), "image/jpeg".to_owned());
-            let opened = Unsealed { original: Vec::new(), name, media_type, terms: Terms::default() };
+            let opened = Unsealed { original: b"\xff\xd8\xff".to_vec(), name, media_type, terms: Terms::default() };
             assert_eq!(default_name(&opened), PathBuf::from(expected));
         }
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::exit::{CommandError, Exit};
 use crate::files::{self, PicturesArgument};
 use crate::identity::KeyArguments;
-use crate::lock::{Owner, Readers, all_of, each_picture, places, readers};
+use crate::lock::{Encryption, Owner, Readers, all_of, each_picture, places, readers};
 use crate::request::{DeadlineArguments, FormArgument, OutputArguments, send};
 use crate::rights::from_now;
 use crate::target::TargetArguments;
@@ -51,7 +51,7 @@ pub struct Arguments {
     /// Readers may give back leased views that they did not use; `client returns` changes it later
     #[arg(long, requires = "owner")]
     pub leases_returnable: bool,
-    /// Lock it here: a node gets the key to wrap, but never the picture
+    /// Encrypt on this machine. Without this flag, a node receives the unencrypted image
     #[arg(long, requires = "owner")]
     pub local: bool,
     #[command(flatten)]
@@ -91,7 +91,8 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     };
     let person = keys.open(Some(&name), target, deadline).await?;
     let sharing = Sharing { to: all_of(&to)?, expires: expires.map(from_now), leases_returnable, form: form.into() };
-    let owner = Owner::new(Arc::new(person), sharing, local, limits.clone()).await?;
+    let encryption = if local { Encryption::Local } else { Encryption::Cluster };
+    let owner = Owner::new(Arc::new(person), sharing, encryption, limits.clone()).await?;
     let lock = async |input: &Path, picture: Bytes, sink: &Sink| {
         let locked = owner.lock(input, picture.clone(), sink).await?;
         // The picture is locked by now, so a failure to record its id is only a warning.

@@ -92,6 +92,15 @@ pub async fn each_picture(
     each(places, "locked", async |place| one(place).await.map_err(|error| error.about(&place.0))).await
 }
 
+/// Where an image is encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encryption {
+    /// On this machine. No node receives the plaintext.
+    Local,
+    /// As a cluster job. A node receives the plaintext.
+    Cluster,
+}
+
 /// The owner of the pictures, and the others who may open them.
 pub struct Owner {
     pub person: Arc<Person>,
@@ -99,8 +108,7 @@ pub struct Owner {
     /// `sharing.to` by user id: the number of views of each reader.
     pub readers: BTreeMap<UserId, u64>,
     signer: Arc<Signer>,
-    /// Whether the pictures are locked here, so that they never leave this machine.
-    is_local: bool,
+    encryption: Encryption,
     limits: Limits,
 }
 
@@ -108,7 +116,7 @@ impl Owner {
     pub async fn new(
         person: Arc<Person>,
         sharing: Sharing,
-        is_local: bool,
+        encryption: Encryption,
         limits: Limits,
     ) -> Result<Owner, CommandError> {
         let readers = person.readers(&sharing.to).await?;
@@ -121,14 +129,14 @@ impl Owner {
             }
         }
         let signer = Arc::new(person.signer().clone());
-        Ok(Owner { person, sharing, readers, signer, is_local, limits })
+        Ok(Owner { person, sharing, readers, signer, encryption, limits })
     }
 
     /// Locks a picture and writes the locked file.
     pub async fn lock(&self, input: &Path, picture: Bytes, sink: &Sink) -> Result<Finished, CommandError> {
-        let Owner { person, sharing, readers, signer, is_local, limits } = self;
+        let Owner { person, sharing, readers, signer, encryption, limits } = self;
         let (name, before, start) = (file_name(input), size(picture.len()), now());
-        if *is_local {
+        if *encryption == Encryption::Local {
             let image = person.lock_here((&name, &picture), readers, sharing, limits).await?;
             let place = sink.write(&image)?;
             let (input, written, after) = (input.display(), place.name(), size(image.len()));

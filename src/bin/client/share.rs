@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::exit::{CommandError, Exit};
 use crate::files::{PicturesArgument, is_pipe};
 use crate::identity::UserArguments;
-use crate::lock::{Owner, Readers, all_of, places, readers};
+use crate::lock::{Encryption, Owner, Readers, all_of, places, readers};
 use crate::picture_links::{self, LinkArgument};
 use crate::request::{DeadlineArguments, Force, FormArgument, OutputArguments};
 use crate::rights::from_now;
@@ -42,7 +42,7 @@ Examples:
   client share *.jpg --to bob=3,carol=1 --user alice
   client share holiday.jpg --link Grandma=3 --expires 5d
 
-Locks each picture as `client encrypt` does, beside the original as locked_NAME.png, and offers it for 30 days. The cluster keeps a copy \
+Encrypts each image on this machine, saves it beside the original as locked_NAME.png, and offers it for 30 days. The cluster keeps a copy \
 that only the readers can open, so this machine may be off when they fetch it. A picture that you have locked already is offered as it is, also if you name its original.")]
 pub struct Arguments {
     #[command(flatten)]
@@ -62,7 +62,7 @@ pub struct Arguments {
     /// When the rights end, as in 7d
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub expires: Option<Duration>,
-    /// Lock them here: a node gets the key to wrap, but never the picture
+    /// Has no effect: shared images are always encrypted on this machine
     #[arg(long)]
     pub local: bool,
     /// Where the locked files go: a directory, or for one picture a file [default: beside the originals]
@@ -81,7 +81,7 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { pictures, to, link, original, preview, expires, local, output, form, no_keep, deadline, user } =
+    let Arguments { pictures, to, link, original, preview, expires, local: _, output, form, no_keep, deadline, user } =
         arguments;
     if pictures.paths().iter().chain(&output).any(|path| is_pipe(path)) {
         let text = "a pipe cannot be shared: name files, which are handed out from where they are";
@@ -100,7 +100,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     }
     let sharing =
         Sharing { to: all_of(&to)?, expires: expires.map(from_now), leases_returnable: false, form: form.into() };
-    let owner = Owner::new(Arc::new(person), sharing, local, limits.clone()).await?;
+    let owner = Owner::new(Arc::new(person), sharing, Encryption::Local, limits.clone()).await?;
     let extras = Extras { is_kept: !no_keep, preview: preview.map(Preview::from), album: None };
     let sharer = Sharer::new(owner, extras, limits).await?;
     sharer.share(&places).await?;

@@ -8,6 +8,7 @@ use super::error::PeerError;
 use crate::client::people::ReadLetter;
 use crate::client::people::sink::locked_name;
 use crate::id::{ImageId, UserId};
+use crate::image::file_name::safe_stem;
 use crate::protocol::kept::{FileHash, KeptOffer};
 use crate::protocol::letters::{Letter, LetterState, Matter, Presence};
 use crate::protocol::user::User;
@@ -51,9 +52,9 @@ impl Offered {
             LetterState::Refused => return over("you have declined it"),
             _ => return over(&format!("{} has withdrawn it", from.name)),
         }
-        // The owner chose this name. Only its last component is used, so that it cannot lead into another directory.
-        let original = read.picture.as_deref().map(crate::image::seal::file_name);
-        let name = locked_name(Path::new(&original.unwrap_or_else(|| image.to_string()[..12].to_owned())));
+        let original = read.picture.clone().unwrap_or_else(|| image.to_string()[..12].to_owned());
+        let stem = Path::new(&original).file_stem().unwrap_or_default().to_string_lossy();
+        let name = locked_name(Path::new(&format!("{}.png", safe_stem(&stem))));
         Ok(Offered { number, owner: from, bytes, name, hash, until: local_date(until.0), presence, image, kept })
     }
 

@@ -38,7 +38,9 @@ impl RightsDesk {
     pub async fn make_link(&self, signer: Authenticated, asked: LinkRequest) -> Result<LetterAnswer, Problem> {
         let bad = |detail: String| Err(Problem::new(ProblemCode::BadRequest, detail));
         let LinkRequest { id, until, list, pictures, views, note } = asked;
-        if pictures.is_empty() || pictures.len() > MOST_PICTURES {
+        // For an existing link, a request without images only replaces the list and the note.
+        let is_empty = pictures.is_empty() && self.find_link(id).await?.open_link(id).is_none();
+        if is_empty || pictures.len() > MOST_PICTURES {
             return bad(format!("a link has 1 to {MOST_PICTURES} pictures, not {}", pictures.len()));
         }
         if !(1..=MOST_VIEWS).contains(&views) {

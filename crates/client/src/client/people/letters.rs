@@ -8,6 +8,7 @@ use super::{Glimpse, PeopleError, Person, SealedFile};
 use crate::client::calls::fresh_id;
 use crate::id::{ImageId, UserId};
 use crate::identity::{SealedFor, SecondKey, open, seal};
+use crate::image::seal::file_name;
 use crate::protocol::kept::{KeptFile, KeptOffer};
 use crate::protocol::letters::{FileHash, Letter, LetterAnswer, LetterRequest};
 use crate::protocol::user::User;
@@ -141,6 +142,7 @@ impl Person {
         let purpose =
             SealedFor::Letter { cluster: self.about.cluster_id, image: letter.image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&letter.name).ok()?;
-        String::from_utf8(self.identity.secrets().find_map(|secret| open(&sealed, secret, &purpose))?).ok()
+        let name = String::from_utf8(self.identity.secrets().find_map(|secret| open(&sealed, secret, &purpose))?);
+        Some(file_name(&name.ok()?))
     }
 }

@@ -1,6 +1,6 @@
 //! Links: a picture for somebody who has no keys, in any browser. `protocol/links.rs` says what the cluster knows of one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::keys::{KeptPicture, OriginalHash};
-use super::{Glimpse, PeopleError, Person, Sharing};
+use super::{Glimpse, PeopleError, Person, SealedFile, Sharing};
 use crate::client::calls::fresh_id;
 use crate::config::secrets::random;
 use crate::id::{ImageId, UserId};
@@ -19,7 +19,7 @@ use crate::identity::{LinkSecret, SealedFor, SecondKey, open, seal};
 use crate::image::{self, Format, ImageError, Limits, Preview};
 use crate::protocol::kept::FileHash;
 use crate::protocol::links::{LONGEST_MS, LinkRequest, LinkedPicture, MOST_PICTURES};
-use crate::protocol::rights::{MOST_VIEWS, Right};
+use crate::protocol::rights::{ImageAction, MOST_VIEWS, Right};
 use crate::protocol::user::Date;
 use crate::protocol::words::count;
 
@@ -57,6 +57,13 @@ pub struct OwnLink {
     pub opened: Option<Date>,
     #[serde(skip)]
     pub id: UserId,
+}
+
+impl OwnLink {
+    fn secret(&self) -> Result<LinkSecret, PeopleError> {
+        let secret = self.url.as_ref().and_then(|url| LinkSecret::parse(url.split_once('#')?.1));
+        secret.ok_or(PeopleError::NoList { number: self.number })
+    }
 }
 
 /// A new link.
@@ -130,6 +137,17 @@ struct Listed {
     counts: bool,
 }
 
+impl Listed {
+    /// Erases the name and the key. The entry stays, because the ledger still lists the image, and release 0.2.0 expects the two to agree.
+    fn erase(&mut self) {
+        (self.key, self.name, self.media_type) = Default::default();
+    }
+
+    fn is_erased(&self) -> bool {
+        self.key.is_empty()
+    }
+}
+
 impl Person {
     /// Makes one link to all these pictures.
     ///
@@ -162,11 +180,35 @@ impl Person {
         pictures: &[SentCopy],
         limits: &Limits,
     ) -> Result<MadeLink, PeopleError> {
-        let secret = link.url.as_ref().and_then(|url| LinkSecret::parse(url.split_once('#')?.1));
-        let secret = secret.ok_or(PeopleError::NoList { number: link.number })?;
+        let secret = link.secret()?;
         let list = self.list_of(link, &secret).await?;
         let to = LinkTo { name: list.to.clone(), views, until: link.until };
         self.write_link(&secret, &to, list, pictures, limits).await
+    }
+
+    /// Removes images from a share link permanently: revokes their views, and erases their names and keys from the link's list. `copies`
+    /// are this machine's records of the link's images. They are deleted last, so an interrupted call can be repeated.
+    ///
+    /// # Errors
+    /// [`PeopleError`].
+    pub async fn remove_from_link(
+        &self,
+        link: &OwnLink,
+        copies: &[KeptPicture],
+        limits: &Limits,
+    ) -> Result<(), PeopleError> {
+        for file in copies.iter().filter_map(|copy| SealedFile::of_kept(copy, limits.clone())) {
+            if link.rights.get(&file.image).is_some_and(|right| !right.is_revoked) {
+                self.act(&file, ImageAction::Revoke { user: link.id }, fresh_id()).await?;
+            }
+        }
+        let removed: BTreeSet<ImageId> = copies.iter().map(|copy| copy.image).collect();
+        let secret = link.secret()?;
+        let mut list = self.list_of(link, &secret).await?;
+        list.pictures.iter_mut().filter(|listed| removed.contains(&listed.image)).for_each(Listed::erase);
+        let to = LinkTo { name: list.to.clone(), views: None, until: link.until };
+        self.write_link(&secret, &to, list, &[], limits).await?;
+        Ok(removed.into_iter().try_for_each(|image| self.identity.delete_picture(image))?)
     }
 
     /// Gets the present list of a link. A node that is behind the others still has an earlier one.
@@ -243,10 +285,12 @@ impl Person {
     }
 
     fn note(&self, secret: &LinkSecret, list: &List) -> Result<String, PeopleError> {
-        let first = list.pictures.first().map_or_else(String::new, |picture| picture.name.clone());
-        let pictures = match list.pictures.len() {
-            0 | 1 => first,
-            several => format!("{first} and {}", count(several as u64 - 1, "other", "others")),
+        let names: Vec<&str> =
+            list.pictures.iter().filter(|listed| !listed.is_erased()).map(|listed| &*listed.name).collect();
+        let pictures = match &names[..] {
+            [] => "no images".to_owned(),
+            [only] => (*only).to_owned(),
+            [first, others @ ..] => format!("{first} and {}", count(others.len() as u64, "other", "others")),
         };
         let note = Note { secret: secret.text(), name: list.to.clone(), pictures };
         let note = serde_json::to_vec(&note).expect("names are JSON");

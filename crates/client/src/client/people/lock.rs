@@ -1,12 +1,14 @@
 //! Locks a picture for its owner and the readers whom the owner names: at a node, or on this machine.
 
 use std::collections::BTreeMap;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use super::{PeopleError, Person};
@@ -89,7 +91,11 @@ impl Person {
     ) -> Result<Bytes, PeopleError> {
         let (header, data_key) = self.header_for(name, picture, readers, sharing, limits).await?;
         let options = SealOptions { form: sharing.form, ..SealOptions::default() };
-        Ok(image::seal_under(picture, &header, &data_key, &options, limits, &mut Scratch::new(0))?.into())
+        let (picture, limits) = (picture.clone(), limits.clone());
+        // On a thread of its own, so that several images are encrypted in parallel and while others upload.
+        let seal = move || image::seal_under(&picture, &header, &data_key, &options, &limits, &mut Scratch::new(0));
+        let sealed = spawn_blocking(seal).await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        Ok(sealed?.into())
     }
 
     /// Has a node make the header for a picture that is locked here, and returns it with the key that was drawn.

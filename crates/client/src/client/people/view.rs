@@ -9,7 +9,7 @@ use crate::client::calls::{ClientError, Cluster, Signer, fresh_id};
 use crate::id::{ImageId, NodeId, RequestId};
 use crate::identity::{Released, UserSecret};
 use crate::image::Format;
-use crate::image::seal::file_name;
+use crate::image::safe_file_name;
 use crate::protocol::problem::ProblemCode;
 use crate::protocol::rights::{ImageAction, Right};
 use crate::protocol::sharing::RightsAnswer;
@@ -285,12 +285,12 @@ impl Output {
 
     fn write(&self, draft: Draft, original: &[u8], released: &Released, locked: &[u8]) -> Result<Sink, SinkError> {
         let sink = if self.naming == Naming::Original {
-            let path = self.place.with_file_name(file_name(&released.name));
+            let path = self.place.with_file_name(safe_file_name(&released.name, original));
             // Not even `--force` replaces the locked picture.
             let existing = if self.is_locked_picture(&path) { Existing::Refuse } else { self.existing };
             Sink::by_default(path, existing)
         } else {
-            self.sink(Format::extension_of(&released.media_type, &released.name), locked)?
+            self.sink(Format::of(original).map_or("bin", |format| format.extension(&released.name)), locked)?
         };
         draft.publish(original, &sink)
     }
@@ -358,7 +358,7 @@ mod tests {
         assert!(by_default.check(COVER).is_ok(), "the picture gets the next number");
         let by_name = Output::under_its_name(directory.path(), Existing::Refuse, &directory.path().join("locked.png"));
         for name in ["holiday.jpg", "holiday-2.jpg"] {
-            let place = by_name.write(by_name.draft().unwrap(), b"beach", &released, COVER).unwrap();
+            let place = by_name.write(by_name.draft().unwrap(), b"\xff\xd8\xff", &released, COVER).unwrap();
             assert_eq!(place.file(), Some(directory.path().join(name).as_path()));
             std::fs::read(directory.path().join(name)).unwrap();
         }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use actix_web::Error;
 use actix_web::web::{self, Data, Json, Query};
@@ -13,10 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Answered, Gallery, refused, shown};
 use crate::client::SealedFile;
-use crate::client::calls::fresh_id;
 use crate::client::keys::{KeptPicture, OriginalHash};
 use crate::client::people::sink::{Sink, locked_name};
-use crate::client::people::{self, Glimpse, Sharing};
+use crate::client::people::{Glimpse, Sharing};
 use crate::id::UserId;
 use crate::image::seal::file_name;
 use crate::image::{Preview, begins_locked, damage};
@@ -43,7 +41,7 @@ pub struct Locked {
 pub async fn lock(gallery: Data<Gallery>, Query(new): Query<NewPicture>, picture: Bytes) -> Answered<Locked> {
     let (person, name) = (&gallery.person, file_name(&new.name));
     let to = if new.to.is_empty() { Vec::new() } else { parse_rights(&new.to).map_err(refused)? };
-    // Find unknown readers before the picture is uploaded.
+    // Find unknown readers before the image is encrypted.
     let readers = person.readers(&to).await.map_err(refused)?;
     let original = (!begins_locked(&picture)).then(|| OriginalHash::of(&picture));
     let warning = damage(&picture).map(|damage| format!("{damage}; it was locked as it is"));
@@ -111,7 +109,7 @@ async fn locked(
         person.allow(&file, readers).await.map_err(refused)?;
         return Ok(file);
     }
-    let (signer, sharing) = (Arc::new(person.signer().clone()), Sharing { to, ..Sharing::default() });
-    let locked = people::lock(&person.cluster, &signer, (name, picture), &sharing, fresh_id()).await;
-    SealedFile::of(locked.map_err(refused)?.image, gallery.limits.clone()).map_err(refused)
+    let (sharing, limits) = (Sharing { to, ..Sharing::default() }, &gallery.limits);
+    let sealed = person.lock_here((name, &picture), readers, &sharing, limits).await.map_err(refused)?;
+    SealedFile::of(sealed, limits.clone()).map_err(refused)
 }

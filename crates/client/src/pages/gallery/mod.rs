@@ -34,8 +34,7 @@ use crate::client::SealedFile;
 use crate::client::calls::fresh_id;
 use crate::client::people::{Person, ReadLetter, SentCopy};
 use crate::id::{ImageId, UserId};
-use crate::image::seal::file_name;
-use crate::image::{Format, Limits};
+use crate::image::{Format, Limits, safe_file_name};
 use crate::peers::{self, Offered};
 use crate::protocol::letters::{LetterAnswer, LetterRequest, LetterState};
 use crate::protocol::problem::ProblemCode;
@@ -313,7 +312,7 @@ async fn open(gallery: Data<Gallery>, Query(opening): Query<Opening>) -> Result<
     let mut opened = gallery.person.open_picture(&file).await.map_err(refused)?;
     let original = std::mem::take(&mut opened.original);
     let left = opened.right.map_or_else(String::new, |right| right.left.to_string());
-    let name = utf8_percent_encode(&file_name(&opened.released.name), NON_ALPHANUMERIC).to_string();
+    let name = utf8_percent_encode(&safe_file_name(&opened.released.name, &original), NON_ALPHANUMERIC).to_string();
     // The type comes from the content of the file, not from what its owner says.
     let drawn = Format::of(&original).filter(|format| DRAWN.contains(format));
     Ok(HttpResponse::Ok()

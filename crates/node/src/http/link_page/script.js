@@ -106,6 +106,41 @@ function viewOf(image, deed) {
   });
 }
 
+// The sender chooses an image's name and declared type, so neither is trusted. These rules mirror `crates/image/src/file_name.rs`.
+const FORMATS = [
+  [/^\x89PNG\r\n\x1a\n/, 'image/png', 'png apng'],
+  [/^\xff\xd8\xff/, 'image/jpeg', 'jpg jpeg jpe jfif mpo'],
+  [/^RIFF.{4}WEBP/s, 'image/webp', 'webp'],
+  [/^.{4}ftyp(.{4})*?avi[fs]/s, 'image/avif', 'avif avifs'],
+  [/^.{4}ftyp(.{4})*?crx /s, 'image/x-canon-cr3', 'cr3'],
+  [/^.{4}ftyp(.{4})*?(he[iv][cxms]|mif1|msf1)/s, 'image/heic', 'heic heif hif heics heifs'],
+  [/^GIF8[79]a/, 'image/gif', 'gif'],
+  [/^(II[*+U]\0|MM\0[*+]|IIR[OS]|MMOR)/, 'image/tiff', 'tif tiff dng nef nrw cr2 arw sr2 srf pef srw orf rw2 rwl 3fr fff iiq erf mef mos dcr kdc'],
+  [/^FUJIFILMCCD-RAW /, 'image/x-fuji-raf', 'raf'],
+  [/^BM.{12}[\x0c-\x7c]\0\0\0/s, 'image/bmp', 'bmp dib'],
+  [/^(\xff\x0a|\0\0\0\x0cJXL \r\n\x87\n)/, 'image/jxl', 'jxl'],
+].map(([signature, type, extensions]) => ({ signature, type, extensions: extensions.split(' ') }));
+const MAX_STEM_BYTES = 200;
+
+function formatOf(content) {
+  const head = String.fromCharCode(...content.subarray(0, 64));
+  return FORMATS.find(({ signature }) => signature.test(head)) ?? { type: 'application/octet-stream', extensions: ['bin'] };
+}
+
+const baseName = (path) => path.split(/[/\\]/).pop().replace(/[\p{Cc}\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]/gu, '');
+
+export function safeFileName(name, content) {
+  const base = baseName(name);
+  const [, before, suffix = ''] = base.match(/^(.*)\.([^.]*)$/) ?? [];
+  const hasSuffix = ({ extensions }) => extensions.includes(suffix.toLowerCase());
+  const format = formatOf(content);
+  const full = (FORMATS.some(hasSuffix) ? before : base).replace(/[<>:"|?*]/g, '_').replace(/^[-.\s]+/, '');
+  const { read } = new TextEncoder().encodeInto(full, new Uint8Array(MAX_STEM_BYTES));
+  const stem = full.slice(0, read).replace(/[.\s]+$/, '') || 'image';
+  const isWindowsDevice = /^(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\.|$)/i.test(stem);
+  return `${isWindowsDevice ? '_' : ''}${stem}.${hasSuffix(format) ? suffix : format.extensions[0]}`;
+}
+
 const times = (number) => (number === 1 ? 'once' : `${number} times`);
 const more = (number) => (number === 1 ? 'once more' : `${number} more times`);
 const until = () => new Date(link.until).toLocaleDateString(undefined, { weekday: 'long', day: 'numeric', month: 'long' });
@@ -120,7 +155,7 @@ function card(picture, left, alone) {
   button.textContent = 'Show the picture';
   const none = counts ? 'You have looked at it as often as you may. Ask for more: the link stays the same.' : 'This picture was taken back.';
   say(left === 0 ? none : may(times(left)));
-  if (!alone) item.append(Object.assign(document.createElement('h2'), { textContent: picture.name }));
+  if (!alone) item.append(Object.assign(document.createElement('h2'), { textContent: baseName(picture.name) }));
   item.append(says, button);
 
   const show = async () => {
@@ -134,7 +169,7 @@ function card(picture, left, alone) {
     const keys = await derive(decode(answer.key), fromHex(answer.image), 'image-cloud payload v1', 44);
     const original = await decrypt(keys.subarray(0, 32), keys.subarray(32), header, inner.subarray(length, length + bytes + 16));
     const drawn = document.createElement('img');
-    const address = URL.createObjectURL(new Blob([original], { type: picture.type }));
+    const address = URL.createObjectURL(new Blob([original], { type: formatOf(original).type }));
     drawn.src = address;
     drawn.alt = picture.name;
     const next = answer.left === 0 ? 'This was the last time.' : may(more(answer.left));
@@ -143,7 +178,7 @@ function card(picture, left, alone) {
     say(isDrawn ? next : `This browser cannot draw the picture. Save it, and open it with another program. ${next}`);
     if (!isDrawn || !counts) {
       const save = document.createElement('a');
-      Object.assign(save, { href: address, download: picture.name, className: 'save', textContent: 'Save it' });
+      Object.assign(save, { href: address, download: safeFileName(picture.name, original), className: 'save', textContent: 'Save it' });
       item.append(save);
     }
     button.remove();
@@ -187,10 +222,11 @@ async function begin() {
   // A link that grows has several lists in turn, each with its nonce in front.
   const listed = await download(look.list);
   const list = JSON.parse(new TextDecoder().decode(await openSecond(key, listed.subarray(0, 12), listed.subarray(12))));
-  const { pictures } = list;
+  // An image that was removed from the link keeps only its id in the list.
+  const pictures = list.pictures.filter((picture) => picture.key);
   by('title').textContent = `${list.from} has sent you ${pictures.length === 1 ? 'a picture' : `${pictures.length} pictures`}`;
   by('to').textContent = `For ${list.to}`;
-  by('says').textContent = '';
+  by('says').textContent = pictures.length === 0 ? 'All images were removed from this link.' : '';
   by('pictures').replaceChildren(...pictures.map((picture) => card(picture, look.left[picture.image] ?? 0, pictures.length === 1)));
 }
 

@@ -55,6 +55,11 @@ impl Identity {
         self.directory.child(DIRECTORY)?.write(&picture.image.to_string(), &text)
     }
 
+    /// Deletes the record of an image.
+    pub(crate) fn delete_picture(&self, image: ImageId) -> Result<(), SecretsError> {
+        self.directory.child(DIRECTORY)?.remove(&image.to_string())
+    }
+
     /// Returns all pictures that are kept for this user.
     ///
     /// # Errors

@@ -1,0 +1,72 @@
+//! Sanitizes file names that another user chose. The share page applies the same rules in JavaScript, and both implementations are tested
+//! against `tests/file_names.json`.
+
+use crate::format::Format;
+
+/// File systems allow 255 bytes. The rest is left for prefixes and suffixes such as `locked_`, `-2` and `.part`.
+const MAX_STEM_BYTES: usize = 200;
+
+/// The name under which to save a received image. It has no directory, no leading dot or dash, no control or text direction characters,
+/// is valid on Windows, and has an extension that matches `content`.
+pub fn safe_file_name(name: &str, content: &[u8]) -> String {
+    let name = base_name(name);
+    let (stem, extension) = match name.rsplit_once('.') {
+        Some((stem, extension)) if Format::ALL.iter().any(|format| format.has_extension(extension)) => {
+            (stem, extension)
+        }
+        _ => (name.as_str(), ""),
+    };
+    let extension = match Format::of(content) {
+        Some(format) if format.has_extension(extension) => extension,
+        Some(format) => format.extensions()[0],
+        None => "bin",
+    };
+    format!("{}.{extension}", safe_stem(stem))
+}
+
+/// Like [`safe_file_name`], for the part of a name before its extension.
+pub fn safe_stem(stem: &str) -> String {
+    let stem = base_name(stem).replace(['<', '>', ':', '"', '|', '?', '*'], "_");
+    let stem = stem.trim_start_matches(|letter: char| matches!(letter, '.' | '-') || letter.is_whitespace());
+    let stem = &stem[..stem.floor_char_boundary(MAX_STEM_BYTES)];
+    match stem.trim_end_matches(|letter: char| letter == '.' || letter.is_whitespace()) {
+        "" => "image".to_owned(),
+        stem if is_windows_device(stem) => format!("_{stem}"),
+        stem => stem.to_owned(),
+    }
+}
+
+/// The last component of a path, without characters that could disguise it when displayed.
+pub(crate) fn base_name(path: &str) -> String {
+    let last = path.rsplit(['/', '\\']).next().unwrap_or_default();
+    last.chars().filter(|letter| !is_invisible(*letter)).collect()
+}
+
+/// Control characters, direction marks and zero-width spaces. The joiners U+200C and U+200D stay: Persian text and emoji need them.
+fn is_invisible(letter: char) -> bool {
+    letter.is_control()
+        || matches!(letter, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+}
+
+/// Windows reserves these names, with any extension.
+fn is_windows_device(stem: &str) -> bool {
+    let name = stem.split('.').next().unwrap_or_default().trim_end_matches(' ').to_ascii_uppercase();
+    let port = name.strip_prefix("COM").or_else(|| name.strip_prefix("LPT"));
+    matches!(name.as_str(), "CON" | "PRN" | "AUX" | "NUL" | "CONIN$" | "CONOUT$")
+        || port.is_some_and(|number| number.chars().count() == 1 && "0123456789¹²³".contains(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn received_names_are_sanitized() {
+        let cases: Vec<serde_json::Value> = serde_json::from_str(include_str!("../tests/file_names.json")).unwrap();
+        for case in cases {
+            let text = |field: &str| case[field].as_str().unwrap();
+            let content: Vec<u8> = text("content_latin1").chars().map(|letter| letter as u8).collect();
+            assert_eq!(safe_file_name(text("name"), &content), text("expected"), "{case}");
+        }
+    }
+}

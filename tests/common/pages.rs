@@ -1,0 +1,83 @@
+//! Local pages (`client serve`, `client dashboard`) as a script or another local account would call them.
+
+use std::process::Stdio;
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+
+/// A command that serves a page. It is killed when this is dropped.
+pub struct ServedPage {
+    /// The printed address, including the access code.
+    pub address: String,
+    _process: Child,
+}
+
+impl ServedPage {
+    pub async fn start(mut command: Command) -> ServedPage {
+        let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut address = String::new();
+        BufReader::new(process.stdout.take().unwrap()).read_line(&mut address).await.unwrap();
+        ServedPage { address: address.trim().to_owned(), _process: process }
+    }
+
+    /// Sends a POST request as the page's script does. It must succeed.
+    pub async fn post(&self, path: &str, body: Vec<u8>) -> reqwest::Response {
+        let (address, code) = self.address.split_once('#').unwrap();
+        let request = reqwest::Client::new().post(format!("{address}api/{path}")).header("x-code", code);
+        let response = request.header("content-type", "application/json").body(body).send().await.unwrap();
+        assert!(response.status().is_success(), "{path}: {}", response.text().await.unwrap());
+        response
+    }
+}
+
+/// Returns the status of a request whose path is sent exactly as given. HTTP libraries would normalize it.
+pub async fn raw_status(host: &str, method: &str, path: &str, headers: &str) -> u16 {
+    let mut stream = TcpStream::connect(host).await.unwrap();
+    let request = format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: 0\r\n{headers}\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut status_line = [0; 12];
+    stream.read_exact(&mut status_line).await.unwrap();
+    str::from_utf8(&status_line[9..]).unwrap().parse().unwrap()
+}
+
+/// `path` with percent-encoding, doubled slashes and dot segments. `path` must start with a slash and a letter.
+pub fn spellings(path: &str) -> Vec<String> {
+    let encode = |text: &str| text.bytes().map(|byte| format!("%{byte:02x}")).collect::<String>();
+    let (directory, last) = path.rsplit_once('/').unwrap();
+    vec![
+        path.to_owned(),
+        format!("/{}{}", encode(&path[1..2]), &path[2..]),
+        path.split('/').map(encode).collect::<Vec<_>>().join("/"),
+        format!("/{}", path[1..].replace('/', "%2f")),
+        format!("/{path}"),
+        format!("{directory}//{last}"),
+        format!("{path}/"),
+        format!("/.{path}"),
+        format!("/style.css/..{path}"),
+        format!("/style.css/%2e%2e{path}"),
+        format!("{directory}/x/../{last}"),
+        format!("{path}/../../style.css"),
+    ]
+}
+
+/// Asserts that every route registered in `source` requires the access code of the page at `address`, however its path is spelled.
+pub async fn assert_routes_require_code(address: &str, source: &str) {
+    let (host, code) = address.trim_start_matches("http://").split_once("/#").unwrap();
+    let routes: Vec<(&str, &str)> = source.split(".route(\"").skip(1).filter_map(|rest| rest.split_once('"')).collect();
+    assert!(routes.len() >= 2, "no routes found in the source");
+    for (route, rest) in routes {
+        let method = if rest.split(".to(").next().unwrap().contains("post") { "POST" } else { "GET" };
+        let path = format!("/api{route}");
+        let with_code = raw_status(host, method, &path, &format!("x-code: {code}\r\n")).await;
+        assert!(![403, 404, 405].contains(&with_code), "{method} {path} with the code: {with_code}");
+        for path in spellings(&path) {
+            for headers in ["", "x-code: 00000000000000000000000000000000\r\n"] {
+                assert_eq!(raw_status(host, method, &path, headers).await, 403, "{method} {path}");
+            }
+        }
+    }
+    for public in ["/", "/style.css", "/script.js"] {
+        assert_eq!(raw_status(host, "GET", public, "").await, 200, "{public}");
+    }
+}
