@@ -99,3 +99,20 @@ fn on_white(picture: &RgbaImage) -> DynamicImage {
     });
     DynamicImage::ImageRgb8(opaque)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_copy_is_scaled_down_and_has_no_exif_data() {
+        let mut jpeg = Vec::new();
+        JpegEncoder::new(&mut jpeg).encode_image(&RgbImage::new(3000, 10)).unwrap();
+        let exif = b"\xff\xe1\0\x1eExif\0\0MM\0*\0\0\0\x08\0\0\0\0\0\0location";
+        let original = [&jpeg[..2], exif, &jpeg[2..]].concat();
+        let copy = smaller(&original, &Limits::default()).unwrap().unwrap();
+        assert_eq!(probe(&copy, &Limits::default()).unwrap().width, SIDE);
+        let text = String::from_utf8_lossy(&copy);
+        assert!(!text.contains("Exif") && !text.contains("location"));
+    }
+}

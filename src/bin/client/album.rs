@@ -10,7 +10,7 @@ use crate::files::{is_pipe, pictures_in, read};
 use crate::identity::UserArguments;
 use crate::lock::{Encryption, Owner, Readers, all_of, places, readers};
 use crate::output::{Format, json_line, new_table, print_line, print_table};
-use crate::picture_links::{LinkArgument, USUAL, name_of_link, say_link};
+use crate::picture_links::{LinkArgument, USUAL, name_of_link, say_link, warn_if_unchanged};
 use crate::request::{Force, OutputArguments};
 use crate::rights::from_now;
 use crate::sealed::read_locked_file;
@@ -24,6 +24,7 @@ use image_cloud::client::keys::{KeptPicture, OriginalHash};
 use image_cloud::client::people::albums::{Album, AlbumLink};
 use image_cloud::client::people::{LinkTo, OwnLink, Person, SentCopy, Sharing};
 use image_cloud::id::{ImageId, UserId};
+use image_cloud::image::seal::file_name;
 use image_cloud::image::{Limits, Preview};
 use image_cloud::protocol::letters::{Letter, LetterRequest, LetterState, Matter};
 use image_cloud::protocol::rights::{ImageAction, MOST_VIEWS};
@@ -107,14 +108,14 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         readers.push((person.known(&name).await?.name, views));
     }
     let mut changing = Changing { album, albums, person: Arc::new(person), limits: target.limits() };
-    for name in remove {
-        changing.remove(&name).await?;
-    }
     if delete {
         return changing.delete().await;
     }
-    // Finishes removals that an older release left incomplete, before new views could reopen those images.
+    // Completes removals that were interrupted, undone by a restore, or made by an older release.
     changing.prune_links().await?;
+    for name in remove {
+        changing.remove(&name).await?;
+    }
     // A picture that fails must not keep the others out of the links.
     let shared = changing.share(added, readers).await;
     for link in &link {
@@ -196,7 +197,9 @@ impl Changing {
                     .identity
                     .keep(&KeptPicture { original: Some(OriginalHash::of(&original)), ..kept.clone() })?;
             }
-            Ok(SentCopy::of(&kept.name, original.into(), false, &self.limits)?)
+            let copy = SentCopy::of(&kept.name, original.into(), false, &self.limits)?;
+            warn_if_unchanged(&kept.name, &copy);
+            Ok(copy)
         };
         collect(kept, copy, |_| ()).await.all()
     }
@@ -216,29 +219,36 @@ impl Changing {
         let to = LinkTo { name: link.name.clone(), views: link.views, until };
         let made = self.person.make_link(&to, &copies, &self.limits).await?;
         let pictures = kept.iter().map(|kept| kept.image).collect();
+        if let Some(own) = self.person.links().await?.iter().find(|own| own.url.as_ref() == Some(&made.url)) {
+            self.person.identity.save_album_link_id(&self.album, made.number, own.id)?;
+        }
         self.album.links.insert(made.number, AlbumLink { views: link.views, pictures });
         self.keep()?;
         say_link(&to, &made)
     }
 
-    /// The album's link that is for `name`, if it works.
-    async fn link_for(&self, name: &str) -> Result<Option<OwnLink>, CommandError> {
-        if self.album.links.is_empty() {
-            return Ok(None);
+    /// The album's open share links.
+    async fn links(&self) -> Result<Vec<OwnLink>, CommandError> {
+        let mut links = Vec::new();
+        if !self.album.links.is_empty() {
+            for link in self.person.links().await? {
+                if self.person.identity.is_album_link(&self.album, link.number, link.id)? {
+                    links.push(link);
+                }
+            }
         }
-        let is_meant = |link: &OwnLink| {
-            let is_for = link.name.as_ref().is_some_and(|own| own.to_lowercase() == name.to_lowercase());
-            is_for && self.album.links.contains_key(&link.number)
-        };
-        Ok(self.person.links().await?.into_iter().find(is_meant))
+        Ok(links)
+    }
+
+    /// The album's open share link for `name`.
+    async fn link_for(&self, name: &str) -> Result<Option<OwnLink>, CommandError> {
+        let is_for = |link: &OwnLink| link.name.as_ref().is_some_and(|own| own.to_lowercase() == name.to_lowercase());
+        Ok(self.links().await?.into_iter().find(is_for))
     }
 
     /// Adds what the links of the album lack, and forgets those that are over.
     async fn complete_links(&mut self) -> Result<(), CommandError> {
-        if self.album.links.is_empty() {
-            return Ok(());
-        }
-        let (links, kept) = (self.person.links().await?, self.kept()?);
+        let (links, kept) = (self.links().await?, self.kept()?);
         self.album.links.retain(|number, _| links.iter().any(|link| link.number == *number));
         for link in &links {
             let Some(AlbumLink { views, pictures }) = self.album.links.get(&link.number).cloned() else { continue };
@@ -288,39 +298,44 @@ impl Changing {
         for reader in self.album.readers.keys().cloned().collect::<Vec<_>>() {
             self.take_back(&reader, &kept).await?;
         }
-        self.album.pictures.retain(|image| !kept.iter().any(|kept| kept.image == *image));
+        let Album { pictures, links, .. } = &mut self.album;
+        pictures.retain(|image| !kept.iter().any(|kept| kept.image == *image));
+        links.values_mut().for_each(|link| link.pictures.retain(|image| pictures.contains(image)));
         self.prune_links().await?;
         eprintln!("{name} is not in {} any more", self.album.name);
-        Ok(())
+        self.keep()
     }
 
-    /// Removes every image that is not in the album from the album's links, then saves the album.
-    async fn prune_links(&mut self) -> Result<(), CommandError> {
-        if !self.album.links.is_empty() {
-            // A link has its own copy of each image. The hash of the original connects the two.
-            let (mut originals, mut unidentified) = (BTreeSet::new(), Vec::new());
-            for kept in self.kept()? {
-                match self.original_hash(&kept).await? {
-                    Some(hash) => _ = originals.insert(hash),
-                    None => unidentified.push(PathBuf::from(kept.name).with_extension("")),
-                }
-            }
-            let is_in_album = |copy: &KeptPicture| {
-                copy.original.as_ref().is_some_and(|hash| originals.contains(hash))
-                    || unidentified.contains(&Path::new(&copy.name).with_extension(""))
-            };
-            let records = self.person.identity.pictures()?;
-            for link in self.person.links().await?.iter().filter(|link| self.album.links.contains_key(&link.number)) {
-                let is_stale = |copy: &&KeptPicture| link.rights.contains_key(&copy.image) && !is_in_album(copy);
-                let stale: Vec<KeptPicture> = records.iter().filter(is_stale).cloned().collect();
-                if !stale.is_empty() {
-                    self.person.remove_from_link(link, &stale, &self.limits).await?;
-                }
+    /// Removes every image that is not in the album from the album's share links.
+    async fn prune_links(&self) -> Result<(), CommandError> {
+        let links = self.links().await?;
+        if links.is_empty() {
+            return Ok(());
+        }
+        // A link has its own copy of each image, with the same original and, except for the extension, the same name.
+        let stem = |name: &str| PathBuf::from(file_name(name)).with_extension("");
+        let mut sources = BTreeSet::new();
+        for kept in self.kept()? {
+            sources.insert((stem(&kept.name), self.original_hash(&kept).await?));
+        }
+        let is_in_album = |copy: &KeptPicture| {
+            [copy.original.clone(), None].into_iter().any(|original| sources.contains(&(stem(&copy.name), original)))
+        };
+        let retained =
+            self.person.identity.pictures()?.into_iter().filter(is_in_album).map(|copy| copy.image).collect();
+        for link in &links {
+            self.person.revoke_link_images_except(link, &retained, &self.limits).await?;
+            // A rejection must not block other edits: the images no longer open, and the next edit tries again.
+            match self.person.erase_link_images_except(link, &retained, &self.limits).await {
+                Err(error) if error.refusal().is_some_and(|code| !code.is_worth_a_retry()) => eprintln!(
+                    "warning: link {} no longer opens removed images, but still lists their names ({error})\n\
+                     hint: run `client upgrade` to check for outdated nodes; the next edit of this album removes the names",
+                    link.number
+                ),
+                result => result?,
             }
         }
-        let Album { pictures, links, .. } = &mut self.album;
-        links.values_mut().for_each(|link| link.pictures.retain(|image| pictures.contains(image)));
-        self.keep()
+        Ok(())
     }
 
     /// The hash of an image's original. An image that was encrypted on another computer is decrypted once to compute it. `None` if that
@@ -337,8 +352,7 @@ impl Changing {
 
     /// Takes everything back, and forgets the album.
     async fn delete(&mut self) -> Result<(), CommandError> {
-        let links = if self.album.links.is_empty() { Vec::new() } else { self.person.links().await? };
-        for link in links.iter().filter(|link| self.album.links.contains_key(&link.number)) {
+        for link in self.links().await? {
             self.person.cluster.close_link(self.person.signer(), link.number).await?;
         }
         let kept = self.kept()?;

@@ -87,10 +87,17 @@ fn copy(path: &Path, keeps_original: bool, limits: &Limits) -> Result<SentCopy, 
     }
     let copy = SentCopy::of(&file_name(path), original, keeps_original, limits);
     let copy = copy.map_err(|error| CommandError::from(error).about(path))?;
-    if !copy.is_smaller && !keeps_original {
-        eprintln!("{} is sent as it is: Safari draws HEIC, other browsers can only save it", path.display());
+    if !keeps_original {
+        warn_if_unchanged(&path.to_string_lossy(), &copy);
     }
     Ok(copy)
+}
+
+/// Warns if a share link sends the original file, because its format cannot be converted.
+pub fn warn_if_unchanged(name: &str, copy: &SentCopy) {
+    if !copy.is_smaller {
+        eprintln!("warning: {name} is sent unchanged, including any location data; some browsers can only download it");
+    }
 }
 
 #[derive(Clone, Debug, clap::Args)]

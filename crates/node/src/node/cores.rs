@@ -1,5 +1,5 @@
 //! The rules of one node together: **pure**. Each core decides one thing. Here each gets its inputs in order, and learns what the others have
-//! found out. `node/actor.rs` performs the effects on real nodes, and `tests/simulation/` on simulated ones.
+//! found out. `node/actor.rs` performs the effects on real nodes, and `crates/sim/src/` on simulated ones.
 
 mod peers;
 

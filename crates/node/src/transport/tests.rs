@@ -173,7 +173,7 @@ async fn an_answer_of_another_protocol_or_level_is_reported_as_such() {
     let (tls, other) = (tls_of(&authority, 1), tls_of(&authority, 2));
     tokio::spawn(async move {
         for opening in
-            [&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], &frame::preamble(Level(9)), &frame::preamble(Level(6))]
+            [&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], &frame::preamble(Level(99)), &frame::preamble(Level(6))]
         {
             let (stream, _) = foreign.accept().await.unwrap();
             let Ok(Some(Accepted { mut stream, .. })) = other.accept(stream).await else { panic!("no handshake") };
@@ -188,7 +188,7 @@ async fn an_answer_of_another_protocol_or_level_is_reported_as_such() {
     let call = || dial(&tls, member(1), target(address), Purpose::Control, DEADLINE, NoLogs.end());
     for expected in [
         "(its first bytes are \"HTTP\")",
-        "the cluster works like a release of level 9",
+        "the cluster works like a release of level 99",
         "install 0.1.0 or a newer release there",
     ] {
         match call().await {

@@ -491,7 +491,7 @@ mod tests {
         DataDir::open(root.path(), NodeId(1)).unwrap();
 
         for (text, expected) in [
-            ("format = 9\nsomething = \"new\"\n", "format 9"),
+            ("format = 99\nsomething = \"new\"\n", "format 99"),
             ("format = 1\nnode = 1\n", "format 1, which this program does not read"),
             ("format = 5\nnode = 1\n", "damaged"),
             ("format = 5\nnode = 1\nincarnation = \"xyz\"\n", "not an incarnation"),

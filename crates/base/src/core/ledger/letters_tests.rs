@@ -8,6 +8,7 @@ use crate::protocol::kept::{KeptFile, KeptOffer};
 use crate::protocol::letters::{
     FileHash, KEPT_MS, LetterAction, LetterState, Matter, NewLetter, OPEN_REQUESTS, PRESENT_MS, Presence,
 };
+use crate::protocol::links::NewLink;
 use crate::protocol::user::{Admission, PublicKey, Signed, UserCommand, UserKeys};
 
 const NOW: u64 = 1_700_000_000_000;
@@ -238,4 +239,27 @@ fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
     world.act(ALICE, LetterAction::Appear(Presence::default())).unwrap();
     assert!(world.ledger.kept_files().is_empty());
     assert_eq!(withdrawn(&world), None, "expiry is not a withdrawal");
+}
+
+#[test]
+fn a_repeated_link_view_is_free_for_one_hour_and_closing_the_link_withdraws_its_blobs() {
+    const LINK: u8 = 9;
+    let mut world = World::new();
+    let command = |world: &mut World, by, id, action| {
+        let command = LinkCommand { node: NodeId(1), signed: Some(world.signed(ALICE)), action };
+        world.apply(by, id, Request::Link(Box::new(command)))
+    };
+    let [list, file] = [1, 2].map(|byte| KeptFile { hash: FileHash([byte; 32]), bytes: 10 });
+    let image = ImageId([1; 32]);
+    let terms = WrapTerms { owner: user(ALICE), rights: BTreeMap::new(), expires: None, leases_returnable: false };
+    let pictures = vec![(file, image, terms)];
+    let link = NewLink { id: user(LINK), until: Date(NOW + KEPT_MS), list, pictures, views: 2, note: Vec::new() };
+    command(&mut world, ALICE, 10, LinkAction::Make { link, most_bytes: 100 }).unwrap();
+    for (elapsed, expected) in [(0, Ok(())), (VIEW_MS - 1, Ok(())), (VIEW_MS, Err(RefusedWhy::ViewOver))] {
+        world.now = NOW + elapsed;
+        assert_eq!(command(&mut world, LINK, 11, LinkAction::View { image }).map(drop), expected);
+        assert_eq!(world.left(1, LINK), 1);
+    }
+    command(&mut world, ALICE, 12, LinkAction::Close { number: 1 }).unwrap();
+    assert!([list, file].iter().all(|blob| world.ledger.withdrawals().date_of(blob.hash).is_some()));
 }

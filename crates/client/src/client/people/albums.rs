@@ -9,12 +9,14 @@ use std::fs::{self, File};
 use serde::{Deserialize, Serialize};
 
 use super::keys::Identity;
-use crate::config::secrets::SecretsError;
-use crate::id::ImageId;
+use crate::config::secrets::{SecretsError, read_secret};
+use crate::id::{ImageId, UserId};
 use crate::image::Preview;
 
 /// The directory of the albums, beside a user's keys.
 const DIRECTORY: &str = "albums";
+/// The directory that maps the link numbers of each album to link ids.
+const LINK_IDS_DIRECTORY: &str = "album-links";
 
 /// A named set of pictures.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +75,29 @@ impl Identity {
         self.directory.child(DIRECTORY)?.write(&file_of(&album.name), &text)
     }
 
+    /// Records the id of an album's share link. The number alone is ambiguous: a cluster that was restored from a backup reuses numbers.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save_album_link_id(&self, album: &Album, number: u64, id: UserId) -> Result<(), SecretsError> {
+        self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
+    }
+
+    /// Whether the share link with this number and id belongs to the album. Release 0.2.0 recorded no ids, so the first id seen is saved.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn is_album_link(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
+        if !album.links.contains_key(&number) {
+            return Ok(false);
+        }
+        let path = self.directory.path(LINK_IDS_DIRECTORY).join(link_id_file(album, number));
+        if !path.exists() {
+            self.save_album_link_id(album, number, id)?;
+        }
+        Ok(read_secret(&path)?.trim() == id.to_string())
+    }
+
     /// Forgets an album. Its pictures and their rights stay as they are.
     ///
     /// # Errors
@@ -85,4 +110,8 @@ impl Identity {
 /// Any text can be the name of an album, but not of a file.
 fn file_of(name: &str) -> String {
     blake3::hash(name.as_bytes()).to_string()
+}
+
+fn link_id_file(album: &Album, number: u64) -> String {
+    format!("{}-{number}", file_of(&album.name))
 }

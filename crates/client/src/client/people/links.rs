@@ -186,29 +186,49 @@ impl Person {
         self.write_link(&secret, &to, list, pictures, limits).await
     }
 
-    /// Removes images from a share link permanently: revokes their views, and erases their names and keys from the link's list. `copies`
-    /// are this machine's records of the link's images. They are deleted last, so an interrupted call can be repeated.
+    /// Revokes every image of a share link that is not in `retained`, and retires its record, so that no command grants it views again.
     ///
     /// # Errors
     /// [`PeopleError`].
-    pub async fn remove_from_link(
+    pub async fn revoke_link_images_except(
         &self,
         link: &OwnLink,
-        copies: &[KeptPicture],
+        retained: &BTreeSet<ImageId>,
         limits: &Limits,
     ) -> Result<(), PeopleError> {
-        for file in copies.iter().filter_map(|copy| SealedFile::of_kept(copy, limits.clone())) {
-            if link.rights.get(&file.image).is_some_and(|right| !right.is_revoked) {
+        for (image, right) in link.rights.iter().filter(|(image, _)| !retained.contains(image)) {
+            let record = self.identity.retire_record(*image)?;
+            if let Some(file) = record.and_then(|record| SealedFile::of_kept(&record, limits.clone()))
+                && !right.is_revoked
+            {
                 self.act(&file, ImageAction::Revoke { user: link.id }, fresh_id()).await?;
             }
         }
-        let removed: BTreeSet<ImageId> = copies.iter().map(|copy| copy.image).collect();
+        Ok(())
+    }
+
+    /// Erases the name and key of every image that is not in `retained` from a share link's list.
+    ///
+    /// # Errors
+    /// [`PeopleError`]. Nodes of release 0.2.0 reject the request.
+    pub async fn erase_link_images_except(
+        &self,
+        link: &OwnLink,
+        retained: &BTreeSet<ImageId>,
+        limits: &Limits,
+    ) -> Result<(), PeopleError> {
+        if link.rights.keys().all(|image| retained.contains(image)) {
+            return Ok(());
+        }
         let secret = link.secret()?;
         let mut list = self.list_of(link, &secret).await?;
-        list.pictures.iter_mut().filter(|listed| removed.contains(&listed.image)).for_each(Listed::erase);
-        let to = LinkTo { name: list.to.clone(), views: None, until: link.until };
-        self.write_link(&secret, &to, list, &[], limits).await?;
-        Ok(removed.into_iter().try_for_each(|image| self.identity.delete_picture(image))?)
+        let is_stale = |listed: &Listed| !listed.is_erased() && !retained.contains(&listed.image);
+        if list.pictures.iter().any(is_stale) {
+            list.pictures.iter_mut().filter(|listed| is_stale(listed)).for_each(Listed::erase);
+            let to = LinkTo { name: list.to.clone(), views: None, until: link.until };
+            self.write_link(&secret, &to, list, &[], limits).await?;
+        }
+        Ok(())
     }
 
     /// Gets the present list of a link. A node that is behind the others still has an earlier one.
@@ -240,6 +260,7 @@ impl Person {
         if have > MOST_PICTURES {
             return Err(PeopleError::LargeLink { have });
         }
+        let is_existing_link = !list.pictures.is_empty();
         let terms = Sharing { expires: Some(to.until), ..Sharing::default() };
         let (mut linked, mut records) = (Vec::new(), Vec::new());
         for SentCopy { name, bytes, original, .. } in pictures {
@@ -272,6 +293,10 @@ impl Person {
             views: to.views.unwrap_or(MOST_VIEWS),
             note: self.note(secret, &list)?,
         };
+        if is_existing_link {
+            // If this call is interrupted after the commit, these records still allow the images to be revoked.
+            records.iter().try_for_each(|record| self.identity.save_retired_record(record))?;
+        }
         let made = self.cluster.make_link(self.signer(), fresh_id(), &request).await?;
         // By these records, commands find the pictures by the names of their originals.
         for (record, copy) in records.iter().zip(pictures) {

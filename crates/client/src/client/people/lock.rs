@@ -92,7 +92,7 @@ impl Person {
         let (header, data_key) = self.header_for(name, picture, readers, sharing, limits).await?;
         let options = SealOptions { form: sharing.form, ..SealOptions::default() };
         let (picture, limits) = (picture.clone(), limits.clone());
-        // On a thread of its own, so that several images are encrypted in parallel and while others upload.
+        // Runs on a blocking thread, so that several images are encrypted in parallel and while others upload.
         let seal = move || image::seal_under(&picture, &header, &data_key, &options, &limits, &mut Scratch::new(0));
         let sealed = spawn_blocking(seal).await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
         Ok(sealed?.into())

@@ -8,8 +8,8 @@
 //! kept/cluster-ID/         the same layout, for a cluster that does not own `kept/`
 //! ```
 //!
-//! A cluster never moves or deletes a blob in a directory that it does not own. A restored cluster has the id of the original, and so
-//! inherits its directory.
+//! In a directory that it does not own, a cluster deletes only the blobs that its own users withdrew. A restored cluster has the id of the
+//! original, and so inherits its directory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ pub struct BlobDirectory {
     pub store: KeptStore,
     /// The configured directory. It differs from that of `store` if another cluster owns it.
     pub root: PathBuf,
-    /// False if the directory has no owner and holds only unknown blobs. Garbage collection is then disabled.
+    /// Whether the cluster owns the directory of `store`.
     pub is_owned: bool,
 }
 
@@ -44,7 +44,7 @@ impl BlobDirectory {
         referenced: impl FnOnce() -> BTreeSet<KeptFile>,
     ) -> io::Result<BlobDirectory> {
         let owner_file = root.directory.join(OWNER_FILE);
-        let in_root = |is_owned| BlobDirectory { store: root.clone(), root: root.directory.clone(), is_owned };
+        let in_root = |is_owned| BlobDirectory { is_owned, ..BlobDirectory::unowned(root) };
         let owner = ignore_not_found(fs::read(&owner_file))?;
         if owner.as_ref().is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
             return Ok(in_root(true));
@@ -58,9 +58,17 @@ impl BlobDirectory {
         if !blobs.is_empty() && !referenced().iter().any(|file| blobs.contains(&file.hash)) {
             return Ok(in_root(false));
         }
-        create_private_directory(&root.directory)?;
-        write_atomically(&owner_file, format!("{cluster}\n").as_bytes())?;
+        let claim = |_| write_atomically(&owner_file, format!("{cluster}\n").as_bytes());
+        // A full or read-only disk must still serve its blobs. The next use tries again.
+        if let Err(error) = create_private_directory(&root.directory).and_then(claim) {
+            verbose!("cannot write {}: {error}", owner_file.display());
+        }
         Ok(in_root(true))
+    }
+
+    /// `root`, used without owning it.
+    pub fn unowned(root: &KeptStore) -> BlobDirectory {
+        BlobDirectory { store: root.clone(), root: root.directory.clone(), is_owned: false }
     }
 
     /// The directory that `cluster` uses if it does not own `root`.

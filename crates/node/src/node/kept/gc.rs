@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::directory::{BlobDirectory, QUARANTINE, ignore_not_found, list, write_atomically};
+use super::directory::{BlobDirectory, BlobFile, QUARANTINE, ignore_not_found, list, write_atomically};
 use super::store::KeptStore;
 use crate::config::create_private_directory;
 use crate::core::blob_gc::{Action, Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob};
@@ -19,28 +19,52 @@ use crate::time::unix_millis;
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
-/// Collects garbage, if the cluster owns the directory. `elapsed` is the node's running time since its previous collection.
-pub fn collect_garbage(
-    directory: &BlobDirectory,
+/// One node's garbage collector.
+#[derive(Clone, Debug)]
+pub struct GarbageCollector {
     node: NodeId,
-    referenced: &BTreeSet<KeptFile>,
-    withdrawals: &Withdrawals,
-    elapsed: Duration,
-) -> io::Result<()> {
-    if !directory.is_owned {
-        return Ok(());
+    /// `None` until the timers are loaded.
+    timers: Option<Collector>,
+}
+
+impl GarbageCollector {
+    pub fn new(node: NodeId) -> GarbageCollector {
+        GarbageCollector { node, timers: None }
     }
-    // Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
-    let timers_file = directory.store.quarantine().join(format!("timers-{node}.json"));
-    // Lost timers restart the quarantine period, which is safe.
-    let stored = fs::read(&timers_file).ok().and_then(|json| serde_json::from_slice::<Collector>(&json).ok());
-    let before = stored.unwrap_or_default();
-    let mut collector = before.clone();
-    directory.store.collect(&mut collector, referenced, withdrawals, elapsed)?;
-    if collector != before {
-        write_atomically(&timers_file, &serde_json::to_vec(&collector)?)?;
+
+    /// Runs one collection. `elapsed` is the node's running time since the previous one.
+    pub fn run(
+        &mut self,
+        directory: &BlobDirectory,
+        referenced: &BTreeSet<KeptFile>,
+        withdrawals: &Withdrawals,
+        elapsed: Duration,
+    ) -> io::Result<()> {
+        if !directory.is_owned || directory.store.directory != directory.root {
+            let root = KeptStore { directory: directory.root.clone(), ..directory.store.clone() };
+            let mut actions = root.plan(&mut Collector::default(), referenced, withdrawals, Duration::ZERO)?;
+            actions.retain(|(_, action)| *action == Action::DeleteWithdrawn);
+            root.perform_all(actions);
+        }
+        if !directory.is_owned {
+            return Ok(());
+        }
+        let store = &directory.store;
+        // Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
+        let timers_file = store.quarantine().join(format!("timers-{}.json", self.node));
+        // Lost timers restart the quarantine period, which is safe.
+        let load = || fs::read(&timers_file).ok().and_then(|json| serde_json::from_slice(&json).ok());
+        let timers = self.timers.get_or_insert_with(|| load().unwrap_or_default());
+        let before = timers.clone();
+        store.perform_all(store.plan(timers, referenced, withdrawals, elapsed)?);
+        store.delete_abandoned_transfers()?;
+        if *timers != before
+            && let Err(error) = write_atomically(&timers_file, &serde_json::to_vec(timers)?)
+        {
+            log::warn!("cannot save the quarantine timers to {}: {error}", timers_file.display());
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 impl KeptStore {
@@ -50,7 +74,8 @@ impl KeptStore {
     /// The directory cannot be read.
     #[deprecated = "nodes collect garbage themselves"]
     pub fn tidy(&self, named: &BTreeSet<KeptFile>) -> io::Result<BTreeSet<KeptFile>> {
-        self.collect(&mut Collector::default(), named, &Withdrawals::default(), Duration::ZERO)?;
+        self.perform_all(self.plan(&mut Collector::default(), named, &Withdrawals::default(), Duration::ZERO)?);
+        self.delete_abandoned_transfers()?;
         Ok(named.iter().copied().filter(|file| !self.has(*file)).collect())
     }
 
@@ -58,32 +83,38 @@ impl KeptStore {
         self.directory.join(QUARANTINE)
     }
 
-    fn collect(
+    fn delete_abandoned_transfers(&self) -> io::Result<()> {
+        let cutoff = Date(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
+        for file in list(&self.directory)?.iter().filter(|file| file.is_partial && file.modified < cutoff) {
+            // The next collection tries again.
+            let _ = fs::remove_file(&file.path);
+        }
+        Ok(())
+    }
+
+    fn plan(
         &self,
         collector: &mut Collector,
         referenced: &BTreeSet<KeptFile>,
         withdrawals: &Withdrawals,
         elapsed: Duration,
-    ) -> io::Result<()> {
-        let now = Date(unix_millis());
+    ) -> io::Result<Vec<(UnreferencedBlob, Action)>> {
         let referenced: BTreeSet<FileHash> = referenced.iter().map(|file| file.hash).collect();
         let mut unreferenced = Vec::new();
         for (directory, is_quarantined) in [(self.directory.clone(), false), (self.quarantine(), true)] {
-            for file in list(&directory)? {
-                let (hash, modified) = (file.hash, file.modified);
-                if file.is_partial {
-                    if Duration::from_millis(now.0.saturating_sub(modified.0)) > UPLOAD_GRACE_PERIOD {
-                        // A leftover of a crash; the next collection tries again.
-                        let _ = fs::remove_file(&file.path);
-                    }
-                } else if !referenced.contains(&hash) {
+            for BlobFile { hash, modified, is_partial, .. } in list(&directory)? {
+                if !is_partial && !referenced.contains(&hash) {
                     let withdrawn = withdrawals.date_of(hash);
                     unreferenced.push(UnreferencedBlob { hash, modified, withdrawn, is_quarantined });
                 }
             }
         }
+        Ok(collector.step(Date(unix_millis()), elapsed, &unreferenced))
+    }
+
+    fn perform_all(&self, actions: Vec<(UnreferencedBlob, Action)>) {
         let mut quarantined = 0;
-        for (blob, action) in collector.step(now, elapsed, &unreferenced) {
+        for (blob, action) in actions {
             match ignore_not_found(self.perform(&blob, action)) {
                 Ok(Some(())) => quarantined += u64::from(action == Action::Quarantine),
                 // Another node that shares the directory was faster.
@@ -98,7 +129,6 @@ impl KeptStore {
                 self.quarantine().display()
             );
         }
-        Ok(())
     }
 
     fn perform(&self, blob: &UnreferencedBlob, action: Action) -> io::Result<()> {
@@ -155,7 +185,7 @@ mod tests {
     ) -> BlobDirectory {
         let referenced: BTreeSet<KeptFile> = referenced.iter().copied().collect();
         let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
-        collect_garbage(&directory, NodeId(node), &referenced, &Withdrawals::default(), elapsed).unwrap();
+        GarbageCollector::new(NodeId(node)).run(&directory, &referenced, &Withdrawals::default(), elapsed).unwrap();
         directory
     }
 

@@ -35,6 +35,7 @@ use tokio::time::{sleep, timeout};
 pub use self::store::{Arriving, KeptStore};
 
 use self::directory::BlobDirectory;
+use self::gc::GarbageCollector;
 use self::store::StoreError;
 use super::keys::Keys;
 use super::ledger::LedgerAccess;
@@ -322,22 +323,22 @@ impl KeptPictures {
             let (root, (_, ledger)) = (self.store.clone(), self.ledger.raft.ledger());
             self.blocking(move || BlobDirectory::resolve(&root, cluster, || ledger.kept_files())).await
         };
-        let directory = resolve().await?;
+        let mut directory = resolve().await?;
+        // Giving up the directory is permanent, so it must not be decided from a stale ledger.
+        if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
+            directory = resolve().await?;
+            if !directory.is_owned {
+                // The subdirectory also records the decision: otherwise the cluster's own uploads would later make it adopt the root.
+                let own = BlobDirectory::subdirectory(&self.store, cluster);
+                let create = move || create_private_directory(&own.store.directory).map(|_| own);
+                directory = self.blocking(create).await.unwrap_or(directory);
+            }
+        }
         // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
-        if directory.is_owned || self.ledger.raft.level() < Level::BLOB_SUBDIRECTORIES {
-            return Ok(directory);
+        if directory.store.directory != directory.root && self.ledger.raft.level() < Level::BLOB_SUBDIRECTORIES {
+            return Ok(BlobDirectory::unowned(&self.store));
         }
-        // Moving to a subdirectory is permanent, so it must not be decided from a stale ledger.
-        self.ledger
-            .read_barrier()
-            .await
-            .map_err(|problem| self.store.disk_error(io::Error::other(problem.to_string())))?;
-        let directory = resolve().await?;
-        if directory.is_owned {
-            return Ok(directory);
-        }
-        let subdirectory = BlobDirectory::subdirectory(&self.store, cluster);
-        self.blocking(move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory)).await
+        Ok(directory)
     }
 
     async fn blocking<T: Send + 'static>(
@@ -376,12 +377,13 @@ impl KeptPictures {
     pub async fn follow_ledger(&self) {
         let node = self.ledger.shared.node();
         let (mut pause, mut previous, mut has_warned) = (FIRST_PAUSE, now(), false);
+        let collector = Arc::new(Mutex::new(GarbageCollector::new(node)));
         loop {
             sleep(pause).await;
             let start = now();
             // A longer gap means that the process was suspended, which is not running time.
             let elapsed = start.since(std::mem::replace(&mut previous, start)).min(2 * PAUSE);
-            pause = match self.resync(elapsed).await {
+            pause = match self.resync(collector.clone(), elapsed).await {
                 Ok(Some(BlobDirectory { store, root, .. })) if store.directory != root && !has_warned => {
                     has_warned = true;
                     let (root, own) = (root.display(), store.directory.display());
@@ -425,7 +427,11 @@ impl KeptPictures {
     }
 
     /// Collects garbage, and restores or fetches missing blobs. Returns the directory, unless the cluster has never stored a blob.
-    async fn resync(&self, elapsed: Duration) -> Result<Option<BlobDirectory>, Problem> {
+    async fn resync(
+        &self,
+        collector: Arc<Mutex<GarbageCollector>>,
+        elapsed: Duration,
+    ) -> Result<Option<BlobDirectory>, Problem> {
         // A partitioned node does not know which blobs are referenced now, and must not delete any.
         self.ledger.read_barrier().await?;
         let (root, (_, ledger)) = (self.store.directory.clone(), self.ledger.raft.ledger());
@@ -435,9 +441,9 @@ impl KeptPictures {
         if referenced.is_empty() && !root_exists {
             return Ok(None);
         }
-        let (directory, node) = (self.directory().await.map_err(refused)?, self.ledger.shared.node());
+        let directory = self.directory().await.map_err(refused)?;
         let collect = move || {
-            gc::collect_garbage(&directory, node, &referenced, &withdrawals, elapsed)?;
+            collector.lock().run(&directory, &referenced, &withdrawals, elapsed)?;
             let missing: Vec<KeptFile> = referenced.into_iter().filter(|file| !directory.restore(*file)).collect();
             Ok((directory, missing))
         };

@@ -15,7 +15,7 @@ use crate::protocol::words::size;
 /// Why a file is not stored.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    #[error("the disk of this node has only {} left, and {} of it are for the log: make room there", size(*.free), size(*.reserved))]
+    #[error("the disk of this node has only {} left, and {} of it are for the log: make room there, for example by emptying kept/quarantine", size(*.free), size(*.reserved))]
     Full { free: u64, reserved: u64 },
     #[error("the file is not the one that was announced")]
     OtherFile,

@@ -11,6 +11,8 @@ use crate::id::{ImageId, UserId};
 
 /// The directory of the kept pictures, beside a user's keys.
 const DIRECTORY: &str = "pictures";
+/// The directory of records that serve only to revoke an image of a share link.
+const RETIRED_DIRECTORY: &str = "retired";
 
 /// A picture that was locked on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,9 +57,21 @@ impl Identity {
         self.directory.child(DIRECTORY)?.write(&picture.image.to_string(), &text)
     }
 
-    /// Deletes the record of an image.
-    pub(crate) fn delete_picture(&self, image: ImageId) -> Result<(), SecretsError> {
-        self.directory.child(DIRECTORY)?.remove(&image.to_string())
+    /// Moves an image's record to where commands do not find it, and returns it. The record is not deleted: restoring a backup undoes a
+    /// revocation, and repeating the revocation needs the header.
+    pub(crate) fn retire_record(&self, image: ImageId) -> Result<Option<KeptPicture>, SecretsError> {
+        if let Some(record) = self.picture(image)? {
+            self.save_retired_record(&record)?;
+            self.directory.child(DIRECTORY)?.remove(&image.to_string())?;
+            return Ok(Some(record));
+        }
+        let text = read_secret(&self.directory.path(RETIRED_DIRECTORY).join(image.to_string()));
+        Ok(text.ok().and_then(|text| serde_json::from_str(&text).ok()))
+    }
+
+    pub(crate) fn save_retired_record(&self, record: &KeptPicture) -> Result<(), SecretsError> {
+        let text = serde_json::to_string(record).expect("names and ids are JSON");
+        self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &text)
     }
 
     /// Returns all pictures that are kept for this user.
