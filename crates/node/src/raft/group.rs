@@ -281,7 +281,17 @@ impl<R: AsyncRuntime> Group<R> {
     }
 
     /// Campaigns with a pre-vote. Without it a node that cannot win would depose a healthy leader by its higher term.
+    ///
+    /// Does nothing while this node's own vote requests may still be answered. Voters grant a pre-vote at once but must sync a vote, so on a
+    /// slow disk each repeated pre-vote would start a new term and discard the votes for the previous one.
     async fn ask_for_votes(&self) -> Result<(), CampaignError> {
+        let awaits_votes = self.raft.with_raft_state(|state| {
+            state.server_state == ServerState::Candidate
+                && state.vote_last_modified().is_some_and(|voted| voted.elapsed() < ANSWER_WAIT)
+        });
+        if within::<R, _>(awaits_votes).await?.map_err(|fatal| self.stopped(&fatal))? {
+            return Ok(());
+        }
         within::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.stopped(&fatal).into())
     }
 
