@@ -109,7 +109,7 @@ impl Recovered {
             }
             end += FRAME_BYTES + body.len();
         }
-        let torn = bytes[end..].iter().rposition(|byte| *byte != 0).map(|last| last + 1);
+        let torn = length_without_trailing_zeros(&bytes[end..]);
         if torn.is_some() {
             if let Some(next) = seal.frame_behind(&bytes, end + 1) {
                 return Err(damaged(format!("the frame at byte {end} is damaged; another one begins at byte {next}")));
@@ -214,4 +214,11 @@ fn segment_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     }
     files.sort();
     Ok(files)
+}
+
+/// `None` if all bytes are zero. Compares whole blocks, because a segment ends in up to 8 MiB of zeros.
+fn length_without_trailing_zeros(bytes: &[u8]) -> Option<usize> {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    let (index, block) = bytes.chunks(ZEROS.len()).enumerate().rfind(|(_, block)| **block != ZEROS[..block.len()])?;
+    Some(index * ZEROS.len() + block.iter().rposition(|byte| *byte != 0)? + 1)
 }
