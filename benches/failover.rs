@@ -12,8 +12,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod support;
 
 use std::collections::BTreeMap;
@@ -24,7 +22,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use common::{TestCluster, wait_for};
 use image_cloud::client::{ClientSettings, Cluster, Job, NodeAddress, Work};
 use image_cloud::demo::pictures;
 use image_cloud::id::{NodeId, RequestId};
@@ -34,6 +31,7 @@ use image_cloud::protocol::status::{Leadership, NodeStatus};
 use image_cloud::time::{Moment, now, unix_millis};
 use rustix::process::Signal;
 use support::{argument, helped, machine, quantile, verdict};
+use testkit::{TestCluster, wait_for};
 
 const HELP: &str = "\
 How long a cluster under full load is without a coordinator: no failure, kill -9, SIGSTOP.
@@ -391,7 +389,7 @@ fn watch(urls: Vec<String>, before: Leadership, fault: impl FnOnce()) -> (u64, D
                     {
                         return (now().since(start), coordinator);
                     }
-                    assert!(now().since(start) < common::DEADLINE, "no survivor at {url} knows a new coordinator");
+                    assert!(now().since(start) < testkit::DEADLINE, "no survivor at {url} knows a new coordinator");
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             })

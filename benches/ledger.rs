@@ -13,30 +13,20 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
-#[path = "../tests/alone/mod.rs"]
-mod alone;
-#[path = "../tests/common/mod.rs"]
-mod common;
 #[path = "ledger/growth.rs"]
 mod growth;
 #[path = "ledger/grpc.rs"]
 mod grpc;
 #[path = "ledger/http1.rs"]
 mod http1;
-#[path = "../tests/interposer/mod.rs"]
-mod interposer;
 #[path = "ledger/late.rs"]
 mod late;
 #[path = "ledger/leaders.rs"]
 mod leaders;
 #[path = "ledger/load.rs"]
 mod load;
-#[path = "../tests/machines/mod.rs"]
-mod machines;
 #[path = "ledger/nats.rs"]
 mod nats;
-#[path = "../tests/people/mod.rs"]
-mod people;
 #[path = "ledger/restart.rs"]
 mod restart;
 #[path = "ledger/servers.rs"]
@@ -51,7 +41,6 @@ mod support;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common::wait;
 use load::{Figures, Load, Operation, VALUE_BYTES};
 use servers::{Servers, System};
 use session::CLIENTS_A_CONNECTION;

@@ -13,8 +13,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod support;
 
 use std::cell::RefCell;
@@ -24,13 +22,13 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use common::{TestCluster, picture, wait_for};
 use image_cloud::config::LimitNumbers;
 use image_cloud::protocol::job::route;
 use image_cloud::protocol::kv::{Listed, route as kv};
 use image_cloud::time::{Moment, now};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use support::{argument, helped, machine, memory_mib, quantile, verdict};
+use testkit::{TestCluster, picture, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::LocalSet;

@@ -4,8 +4,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod support;
 
 use std::io::{BufRead, BufReader};
@@ -13,8 +11,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use common::TestCluster;
 use support::{argument, cpu_seconds, helped, machine, memory_mib, quantile, verdict};
+use testkit::TestCluster;
 use tokio::time::sleep;
 
 const HELP: &str = "\

@@ -6,8 +6,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod support;
 #[path = "peers/waiting.rs"]
 mod waiting;
@@ -22,7 +20,6 @@ use std::time::Duration;
 
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::Bytes;
-use common::{TestCluster, picture, wait_for};
 use futures::stream;
 use image_cloud::client::keys::KeyStore;
 use image_cloud::client::people::Person;
@@ -34,6 +31,7 @@ use image_cloud::image::Limits;
 use image_cloud::protocol::letters::{LetterRequest, Presence};
 use image_cloud::time::{now, unix_millis};
 use support::{argument, helped, machine, verdict};
+use testkit::{TestCluster, picture, wait_for};
 use tokio::io::AsyncReadExt;
 
 const HELP: &str = "\

@@ -1,4 +1,4 @@
-//! What each fuzz target does with its input. `tests/fuzz_corpus.rs` does the same with the committed inputs, so that `cargo test` replays them.
+//! What each fuzz target does with its input. `tests/model/fuzz_corpus.rs` does the same with the committed inputs, so that `cargo test` replays them.
 
 use std::collections::BTreeSet;
 

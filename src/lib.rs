@@ -3,7 +3,7 @@
 //! # Layout
 //!
 //! Lowest layer first: a module imports only from rows above its own. The compiler enforces this table between crates, and
-//! `tests/imports.rs` within them. This crate re-exports the modules of all others, so `image_cloud::raft` is the folder `raft` in
+//! `tests/model/imports.rs` within them. This crate re-exports the modules of all others, so `image_cloud::raft` is the folder `raft` in
 //! `crates/node`. A **pure** module has neither a clock nor I/O.
 //!
 //! | crate | folder | what it is | may import |

@@ -10,12 +10,12 @@ use image_cloud::protocol::kv::{Batch, BatchOperation, OPERATIONS_LIMIT, route};
 use image_cloud::time::now;
 use tokio::task::LocalSet;
 
-use crate::common::wait_for;
 use crate::leaders::{self, Change};
 use crate::load::{Load, Operation, VALUE_BYTES};
 use crate::servers::{Servers, System};
 use crate::session::CLIENTS_A_CONNECTION;
 use crate::support::{argument, machine};
+use testkit::wait_for;
 
 /// Batches that are under way at a time.
 const AT_ONCE: usize = 8;

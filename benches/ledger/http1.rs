@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
-use crate::people::Asked;
+use testkit::people::Asked;
 
 /// Pause before a request is repeated, under the same id, after a 503: no leader was confirmed at that moment.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -11,11 +11,11 @@ use image_cloud::client::Cluster;
 use image_cloud::protocol::kv::{Batch, BatchOperation};
 use image_cloud::time::now;
 
-use crate::common::wait_for;
 use crate::load::VALUE_BYTES;
-use crate::machines::{self, Machines, NODES, address, on};
-use crate::people::fresh_id;
 use crate::support::{argument, machine, quantile, verdict};
+use testkit::machines::{self, Machines, NODES, address, on};
+use testkit::people::fresh_id;
+use testkit::wait_for;
 
 /// Delay of a link, each way.
 const DELAY: Duration = Duration::from_millis(50);

@@ -12,9 +12,9 @@ use image_cloud::time::{Moment, now};
 use rustix::process::Signal;
 use tokio::task::LocalSet;
 
-use crate::common::TestCluster;
 use crate::load::VALUE_BYTES;
 use crate::support::{argument, machine, quantile, verdict};
+use testkit::TestCluster;
 
 const NODES: u16 = 3;
 /// Time between two writes of the probe.

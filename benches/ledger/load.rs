@@ -10,12 +10,12 @@ use image_cloud::identity::{self, SealedFor, UserSecret};
 use image_cloud::protocol::rights::{ImageAction, MOST_VIEWS};
 use image_cloud::time::now;
 
-use crate::common::{TestCluster, picture, wait_for};
 use crate::http1;
-use crate::people::{Person, fresh_id, header_of, rights_request};
 use crate::servers::{Servers, own_cpu_seconds};
 use crate::session::{self, Session};
 use crate::support::quantile;
+use testkit::people::{Person, fresh_id, header_of, rights_request};
+use testkit::{TestCluster, picture, wait_for};
 
 /// Size of a value, unless a row says otherwise.
 pub const VALUE_BYTES: usize = 256;

@@ -17,10 +17,10 @@ use image_cloud::raft::{Command, RaftNode, RaftSettings};
 use image_cloud::time;
 use image_cloud::upkeep::data_dir::DataDir;
 
-use crate::alone::{Nobody, nowhere};
-use crate::common::{TestCluster, wait_for};
 use crate::load::VALUE_BYTES;
 use crate::support::{machine, verdict};
+use testkit::single_raft::{Nobody, nowhere};
+use testkit::{TestCluster, wait_for};
 
 const ENTRIES: u64 = 100_000;
 const ROUNDS: usize = 5;

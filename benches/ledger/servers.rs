@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::common::{TestCluster, wait_for};
 use crate::support::{cpu_seconds, memory_mib};
 use crate::{grpc, nats};
+use testkit::{TestCluster, wait_for};
 
 /// The name of the build of ours that another one is compared with.
 pub const OTHER_BUILD: &str = "other";

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use image_cloud::protocol::sharing::route;
 
 use crate::grpc::{self, Current};
-use crate::people::{Person, fresh_id};
 use crate::servers::Servers;
 use crate::{http1, nats};
+use testkit::people::{Person, fresh_id};
 
 const COUNTER: &str = "counter";
 

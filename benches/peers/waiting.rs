@@ -13,9 +13,9 @@ use image_cloud::protocol::sharing::Registration;
 use tokio::io::{AsyncReadExt, copy, repeat, sink};
 use tokio::time::sleep;
 
-use crate::common::TestCluster;
 use crate::support::{cpu_seconds, memory_mib, verdict};
 use crate::{NOWHERE, Scene, peak_mib};
+use testkit::TestCluster;
 
 /// The period in which each person's program reports to the cluster once.
 const ROUND: Duration = Duration::from_secs(60);

@@ -1,20 +1,12 @@
 //! `cargo run -p inside`: elections of simulated nodes in a browser, message by message.
 //!
-//! The rules of the election and Raft are those of real nodes. Network, disk and clock are simulated (`tests/simulation/`), so that they can be
+//! The rules of the election and Raft are those of real nodes. Network, disk and clock are simulated (`crates/sim`), so that they can be
 //! stopped, and a message can be lost on purpose.
 
 mod lessons;
 mod page;
 mod run;
 mod script;
-#[path = "../../../tests/simulation"]
-#[allow(dead_code, clippy::unwrap_used, reason = "the simulation of the tests, which have other uses for it")]
-mod simulation {
-    pub mod disk;
-    pub mod invariants;
-    pub mod stage;
-    pub mod world;
-}
 mod words;
 
 use std::path::PathBuf;

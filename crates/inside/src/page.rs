@@ -46,3 +46,12 @@ pub fn saved() -> serde_json::Result<String> {
     let html = html.replace("<script type=\"module\" src=\"script.js\"></script>\n", "");
     Ok(html.replace("</body>", &format!("{script}\n</body>")))
 }
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_route_requires_the_access_code() {
+        let page = super::open(0).unwrap();
+        testkit::pages::assert_routes_require_code(&page.address, include_str!("page.rs")).await;
+    }
+}

@@ -14,10 +14,10 @@ use openraft_rt_sim::SimRuntime;
 use serde::Serialize;
 
 use crate::script::{Act, NODES, Script};
-use crate::simulation::disk::Honesty;
-use crate::simulation::stage::{Stage, now};
-use crate::simulation::world::{Message, Post, World};
 use crate::words::{self, Part, Said};
+use sim::disk::Honesty;
+use sim::stage::{Stage, now};
+use sim::world::{Message, Post, World};
 
 /// The most steps that are recorded.
 const MOST_STEPS: usize = 400;

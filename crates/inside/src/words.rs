@@ -7,7 +7,7 @@ use image_cloud::raft::messages::{Append, Appended, Envelope, Request, Response,
 use image_cloud::raft::types::LogId;
 use serde::Serialize;
 
-use crate::simulation::world::Content;
+use sim::world::Content;
 
 /// Whose message it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -1,6 +1,6 @@
 //! The report of a run: **pure**. All output formats are written from the one struct [`Report`].
 //!
-//! `report.json` is this struct. `docs/report.schema.json` describes it, and `tests/demo_report.rs` checks that the two agree. The names
+//! `report.json` is this struct. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs` checks that the two agree. The names
 //! and meanings in the block `metrics` stay the same in every later version.
 
 pub mod hdr;

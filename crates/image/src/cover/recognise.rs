@@ -154,7 +154,8 @@ mod tests {
     fn the_threshold_separates_poor_copies_from_similar_pictures() {
         let mut poorest = 1f64;
         for width in [512, 720, 1440] {
-            for quarters in [1, 2, 3, 4, 6, 8] {
+            // Enlarging is the same at every width, and slow for the large ones.
+            for quarters in [1, 2, 3, 4, 6, 8].into_iter().filter(|quarters| width * quarters / 4 <= 1080) {
                 let side = width * quarters / 4;
                 let copy = jpeg(&sealed(width).resize_exact(side, side, FilterType::Nearest), 30);
                 println!("{width} x {quarters}/4: {copy:?}");

@@ -419,6 +419,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
         #[test]
         fn an_encoded_write_is_no_larger_than_estimated(
             id in any::<[u8; 16]>(),

@@ -53,7 +53,7 @@ pub struct Settings {
     pub hand_over_cool_down: Duration,
     /// A coordinator whose disk has not finished a sync for this long gives up its lead (500 ms).
     pub disk_stall: Duration,
-    /// A rule that is broken on purpose, because `tests/election_model/` and `load_swings` must notice it. `None` everywhere else.
+    /// A rule that is broken on purpose, because `tests/model/election_model/` and `load_swings` must notice it. `None` everywhere else.
     #[doc(hidden)]
     pub broken: Vec<Rule>,
 }

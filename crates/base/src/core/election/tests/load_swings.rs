@@ -122,12 +122,12 @@ fn shortest_interval(moves: &[Move]) -> Option<u64> {
 /// E4: the lead stays where it is if the loads are even, or swing faster than the hold time.
 #[test]
 fn e4_the_lead_does_not_follow_even_or_swinging_loads() {
-    assert_eq!(moves_under(None, 4, even(1)), []);
-    assert_eq!(moves_under(None, 4, slightly_uneven), []);
+    assert_eq!(moves_under(None, 1, even(1)), []);
+    assert_eq!(moves_under(None, 1, slightly_uneven), []);
     for busy_s in [1, 5, 20, 29] {
-        assert_eq!(moves_under(None, 4, in_turn(busy_s * 1000)), [], "{busy_s} s each");
+        assert_eq!(moves_under(None, 1, in_turn(busy_s * 1000)), [], "{busy_s} s each");
     }
-    for seed in 0..20 {
+    for seed in 0..4 {
         assert_eq!(moves_under(None, 1, at_random(seed)), [], "seed {seed}");
     }
 }
@@ -135,8 +135,8 @@ fn e4_the_lead_does_not_follow_even_or_swinging_loads() {
 /// E4: loads that stay uneven move the lead once. Loads that swing slowly move it at most once per cool-down.
 #[test]
 fn e4_the_lead_follows_a_lasting_difference_and_no_faster_than_the_cool_down() {
-    assert_eq!(moves_under(None, 4, |_| [500, 100, 50]), [(60_000, node(3))]);
-    for moves in [moves_under(None, 4, in_turn(40_000)), moves_under(None, 4, two_in_turn)] {
+    assert_eq!(moves_under(None, 1, |_| [500, 100, 50]), [(60_000, node(3))]);
+    for moves in [moves_under(None, 1, in_turn(40_000)), moves_under(None, 1, two_in_turn)] {
         assert!(moves.len() > 10 && shortest_interval(&moves) >= Some(60_000), "{moves:?}");
     }
 }

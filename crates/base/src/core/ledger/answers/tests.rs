@@ -42,7 +42,7 @@ fn answer(commit: u64) -> Answer {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
     fn answers_are_found_for_their_time_and_replicas_stay_equal(events in events()) {

@@ -1,0 +1,380 @@
+//! A cluster of real `cloud-node` processes in a temporary directory, on free loopback ports. Dropping it kills what it started.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use image_cloud_base::config::secrets::AdminToken;
+use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::kv::{self, Batch, StateHash, Written};
+use image_cloud_base::protocol::membership::PEER_PORT_DISTANCE;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+use image_cloud_base::protocol::sync::FailCommand;
+use image_cloud_base::time::now;
+use image_cloud_client::client::{ClientError, Cluster};
+use image_cloud_client::runner::{Processes, free_place};
+use rustix::process::Signal;
+
+use crate::wait::{DEADLINE, wait_for};
+
+/// Election timings for tests that are not about failover speed. A slow leader is not deposed and a nominee with a slow disk is not skipped,
+/// and the long tick and heartbeat intervals keep an idle cluster cheap. More keys of `[election]` may follow this text.
+pub const PATIENT: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 1500\nraft_election_min_ms = 2000\n\
+    raft_election_max_ms = 3000\nround_timeout_ms = 600\nnominee_timeout_ms = 1500\ndisk_stall_ms = 20000\n";
+
+/// A cluster of processes.
+pub struct TestCluster {
+    directory: tempfile::TempDir,
+    /// The HTTP port and the node port of each node.
+    ports: BTreeMap<u16, (u16, u16)>,
+    /// The node id of a process, if it differs from its id here: while a node is replaced, two processes have the same node id.
+    nodes: BTreeMap<u16, u16>,
+    processes: Processes,
+    http: reqwest::Client,
+    /// The program that runs as a node. Benchmarks compare two builds.
+    pub program: PathBuf,
+}
+
+fn free_ports() -> (u16, u16) {
+    let place = free_place().expect("there are free ports");
+    (place.http.port(), place.peer.port())
+}
+
+/// Like [`free_ports`], but the second port is the default one for other nodes: the first + 1000.
+fn free_ports_beside() -> (u16, u16) {
+    let beside = |(http, _)| (http, http + PEER_PORT_DISTANCE);
+    let is_free = |(_, peer): &(u16, u16)| TcpListener::bind((Ipv4Addr::LOCALHOST, *peer)).is_ok();
+    std::iter::repeat_with(free_ports).take(1000).map(beside).find(is_free).expect("there are free ports")
+}
+
+impl TestCluster {
+    /// Configures nodes that run without a configuration file. The port for other nodes is the HTTP port + 1000. No node is started.
+    pub fn without_file(nodes: u16) -> TestCluster {
+        let mut cluster = TestCluster::configure(nodes, "");
+        fs::remove_file(cluster.directory().join("cluster.toml")).unwrap();
+        cluster.ports.values_mut().for_each(|ports| *ports = free_ports_beside());
+        cluster
+    }
+
+    /// Writes the configuration of `nodes` nodes, followed by `more`. No node is started.
+    pub fn configure(nodes: u16, more: &str) -> TestCluster {
+        let directory = tempfile::tempdir().unwrap();
+        let mut text = format!("data = {:?}\n", directory.path().join("data"));
+        let mut ports = BTreeMap::new();
+        for id in 1..=nodes {
+            let (http, peer) = free_ports();
+            ports.insert(id, (http, peer));
+            text += &format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n");
+        }
+        fs::write(directory.path().join("cluster.toml"), text + more).unwrap();
+        let http = reqwest::Client::builder()
+            .user_agent("image-cloud-tests")
+            .timeout(Duration::from_secs(10))
+            .build()
+            .unwrap();
+        let program = crate::paths::binary("cloud-node");
+        let (nodes, processes) = (BTreeMap::new(), Processes::default());
+        TestCluster { directory, ports, nodes, processes, http, program }
+    }
+
+    /// Gives all nodes other ports in the configuration.
+    pub fn change_ports(&mut self) {
+        let file = self.directory().join("cluster.toml");
+        let mut text = fs::read_to_string(&file).unwrap();
+        for (http, peer) in self.ports.values_mut() {
+            let fresh = free_ports();
+            text = text.replace(&format!(":{http}\""), &format!(":{}\"", fresh.0));
+            text = text.replace(&format!(":{peer}\""), &format!(":{}\"", fresh.1));
+            (*http, *peer) = fresh;
+        }
+        fs::write(file, text).unwrap();
+    }
+
+    /// Starts all nodes and waits until all are Active and agree on the coordinator.
+    pub async fn start(nodes: u16, more: &str) -> TestCluster {
+        let mut cluster = TestCluster::configure(nodes, more);
+        for id in 1..=nodes {
+            cluster.spawn(id);
+        }
+        cluster.settled().await;
+        cluster
+    }
+
+    /// Starts a one-node cluster with [`PATIENT`] timings: the cheapest fixture.
+    pub async fn single(more: &str) -> TestCluster {
+        TestCluster::start(1, &format!("{PATIENT}{more}")).await
+    }
+
+    /// The process ids of the running nodes.
+    pub fn pids(&self) -> Vec<u32> {
+        self.processes.running().into_iter().filter_map(|node| self.processes.pid(node)).collect()
+    }
+
+    /// Starts one node.
+    pub fn spawn(&mut self, id: u16) {
+        self.spawn_with(id, &[]);
+    }
+
+    /// Starts one node with more arguments.
+    pub fn spawn_with(&mut self, id: u16, arguments: &[&str]) {
+        self.spawn_command(id, arguments, &[]);
+    }
+
+    /// Starts one node in an environment of its own.
+    pub fn spawn_in(&mut self, id: u16, environment: &[(&str, PathBuf)]) {
+        self.spawn_command(id, &[], environment);
+    }
+
+    fn spawn_command(&mut self, id: u16, arguments: &[&str], environment: &[(&str, PathBuf)]) {
+        let mut command = Command::new(&self.program);
+        command
+            .arg(self.node(id).to_string())
+            .arg("--config")
+            .arg(self.directory.path().join("cluster.toml"))
+            .args(arguments)
+            .envs(environment.iter().map(|(name, value)| (name, value)));
+        self.spawn_as(id, &mut command);
+    }
+
+    /// Starts one node with this command.
+    pub fn spawn_as(&mut self, id: u16, command: &mut Command) {
+        let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
+        self.processes.start(NodeId(id), command.stdout(log.try_clone().unwrap()).stderr(log)).unwrap();
+    }
+
+    /// The node id of a process.
+    pub fn node(&self, id: u16) -> u16 {
+        self.nodes.get(&id).copied().unwrap_or(id)
+    }
+
+    /// Starts `node` with an empty directory and addresses of its own; it waits to be admitted. In this harness the process has the id
+    /// `id`.
+    pub fn join(&mut self, id: u16, node: u16) {
+        self.ports.insert(id, free_ports());
+        self.nodes.insert(id, node);
+        self.spawn_elsewhere(id, &["--join"]);
+    }
+
+    /// Starts or restarts a node whose addresses and directory are not in the configuration.
+    pub fn spawn_elsewhere(&mut self, id: u16, more: &[&str]) {
+        let directory = self.directory().join(format!("elsewhere-{id}"));
+        let (http, peer) = (self.http_address(id).to_string(), self.peer_address(id).to_string());
+        let arguments = ["--listen", &http, "--peer-listen", &peer, "--data", directory.to_str().unwrap()];
+        self.spawn_with(id, &[&arguments[..], more].concat());
+    }
+
+    /// Returns the arguments `members CHANGE NODE` with the addresses of a process.
+    pub fn change(&self, change: &str, id: u16) -> String {
+        let (node, http, peer) = (self.node(id), self.http_address(id), self.peer_address(id));
+        format!("members {change} {node} {http} --peer {peer}")
+    }
+
+    /// Deletes the data of a node.
+    pub fn wipe(&self, id: u16) {
+        fs::remove_dir_all(self.directory().join(format!("data/node-{id}"))).unwrap();
+    }
+
+    pub fn directory(&self) -> PathBuf {
+        self.directory.path().to_owned()
+    }
+
+    fn log_path(&self, id: u16) -> PathBuf {
+        self.directory.path().join(format!("node-{id}.log"))
+    }
+
+    /// Everything that a node printed and logged.
+    pub fn log(&self, id: u16) -> String {
+        fs::read_to_string(self.log_path(id)).unwrap_or_default()
+    }
+
+    pub fn url(&self, id: u16) -> String {
+        format!("http://{}", self.http_address(id))
+    }
+
+    /// The URLs of the running nodes.
+    pub fn urls(&self) -> Vec<String> {
+        self.running().into_iter().map(|id| self.url(id)).collect()
+    }
+
+    pub fn http_address(&self, id: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.ports[&id].0))
+    }
+
+    pub fn peer_address(&self, id: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.ports[&id].1))
+    }
+
+    pub fn signal(&self, id: u16, signal: Signal) {
+        self.processes.signal(NodeId(id), signal).unwrap();
+    }
+
+    /// kill -9, and waits for the end.
+    pub fn kill(&mut self, id: u16) {
+        self.processes.kill(NodeId(id)).unwrap();
+    }
+
+    /// SIGTERM; the node must stop by itself, with exit code 0.
+    pub async fn stop(&mut self, id: u16) {
+        self.signal(id, Signal::TERM);
+        let status = self.ended(id).await;
+        assert!(status.success(), "node {id} stopped with {status}:\n{}", self.log(id));
+    }
+
+    /// Waits until a node has ended by itself.
+    pub async fn ended(&mut self, id: u16) -> ExitStatus {
+        wait_for(&format!("node {id} ends"), async || self.processes.ended_one(NodeId(id))).await
+    }
+
+    pub fn running(&self) -> Vec<u16> {
+        self.processes.running().into_iter().map(|node| node.0).collect()
+    }
+
+    pub async fn status(&self, id: u16) -> Option<NodeStatus> {
+        let request = self.http.get(self.url(id) + route::STATUS).timeout(Duration::from_millis(500));
+        let body = request.send().await.ok()?.bytes().await.ok()?;
+        serde_json::from_slice(&body).ok()
+    }
+
+    /// Like [`TestCluster::status`], but waits until the node answers: that may take long on a busy machine.
+    pub async fn status_of(&self, id: u16) -> NodeStatus {
+        wait_for(&format!("node {id} answers"), async || self.status(id).await).await
+    }
+
+    pub async fn events(&self, id: u16) -> Vec<Event> {
+        let body = self.http.get(self.url(id) + route::EVENTS).send().await.unwrap().bytes().await.unwrap();
+        serde_json::from_slice(&body).unwrap()
+    }
+
+    /// The token for administrative calls.
+    pub fn admin_token(&self) -> AdminToken {
+        AdminToken::read(&self.directory().join("data/cluster/admin.token")).unwrap()
+    }
+
+    pub async fn fail(&self, id: u16, duration: Duration) {
+        let command = FailCommand { duration_ms: duration.as_millis() as u64 };
+        let request = self.http.post(self.url(id) + route::FAIL).bearer_auth(self.admin_token().secret());
+        let request = request.header("content-type", "application/json");
+        let response = request.body(serde_json::to_vec(&command).unwrap()).send().await.unwrap();
+        assert_eq!(response.status().as_u16(), 202);
+    }
+
+    /// Returns a command that runs the `client` program for this cluster.
+    pub fn client_command(&self, arguments: &str) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(crate::paths::binary("client"));
+        command.args(arguments.split_whitespace()).arg("--config").arg(self.directory.path().join("cluster.toml"));
+        command.env_remove("CLOUD_NODES").env_remove("RUST_LOG");
+        command
+    }
+
+    /// Runs the `client` program. Returns exit code, stdout and stderr.
+    pub async fn client(&self, arguments: &str) -> (i32, String, String) {
+        let output = self.client_command(arguments).output().await.unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+    }
+
+    /// Runs the `client` program, which must succeed.
+    pub async fn done(&self, arguments: &str) {
+        let (code, _, stderr) = self.client(arguments).await;
+        assert_eq!(code, 0, "client {arguments}: {stderr}");
+    }
+
+    /// Sends JSON to one node.
+    pub async fn post_json(&self, id: u16, path: &str, json: &str) -> reqwest::Response {
+        let request = self.http.post(self.url(id) + path).bearer_auth(self.admin_token().secret());
+        let request = request.header("content-type", "application/json");
+        request.body(json.to_owned()).send().await.unwrap()
+    }
+
+    /// Sends an image to one node.
+    pub async fn post(&self, id: u16, path: &str, image: Vec<u8>) -> reqwest::Result<reqwest::Response> {
+        self.http.post(self.url(id) + path).body(image).send().await
+    }
+
+    /// Waits until all running nodes are Active and name the same coordinator, which is one of them.
+    pub async fn settled(&self) -> Leadership {
+        self.settled_after(0).await
+    }
+
+    /// Like [`TestCluster::settled`], in a term later than `term`.
+    pub async fn settled_after(&self, term: u64) -> Leadership {
+        let running = self.running();
+        wait_for("the cluster settles", async || {
+            let mut coordinators = Vec::new();
+            for id in &running {
+                let status = self.status(*id).await?;
+                if status.state != NodeState::Active {
+                    return None;
+                }
+                coordinators.push(status.coordinator?);
+            }
+            let first = coordinators[0];
+            let agreed = coordinators.iter().all(|coordinator| *coordinator == first);
+            let leads = running.iter().any(|id| self.node(*id) == first.node.0);
+            (agreed && first.term.0 > term && leads).then_some(first)
+        })
+        .await
+    }
+
+    /// Waits until these nodes have applied the same entries, and checks that they hold the same state.
+    pub async fn replicas_are_equal(&self, nodes: &[u16]) {
+        let hashes = wait_for("all nodes have applied the same entries", async || {
+            let mut hashes: Vec<StateHash> = Vec::new();
+            for node in nodes {
+                let response = self.http.get(self.url(*node) + kv::route::HASH).send().await.ok()?;
+                hashes.push(serde_json::from_slice(&response.bytes().await.ok()?).ok()?);
+            }
+            hashes.windows(2).all(|pair| pair[0].commit == pair[1].commit).then_some(hashes)
+        });
+        let hashes = hashes.await;
+        assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
+    }
+
+    /// Returns every leadership that one of these nodes announced as won. Fails if a term was won twice.
+    pub async fn won_terms(&self, nodes: &[u16]) -> BTreeMap<u64, NodeId> {
+        let mut won = BTreeMap::new();
+        for id in nodes {
+            for event in self.events(*id).await {
+                if let EventKind::Elected(result) = event.what {
+                    let Leadership { term, node } = result.coordinator;
+                    let before = won.insert(term.0, node);
+                    assert!(before.is_none_or(|before| before == node), "term {term} was won by {before:?} and {node}");
+                }
+            }
+        }
+        won
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        for node in self.processes.running() {
+            let _ = self.processes.kill(node);
+        }
+        if std::thread::panicking() {
+            for id in self.ports.keys() {
+                eprintln!("--- node {id}\n{}", self.log(*id));
+            }
+        }
+    }
+}
+
+/// Repeats a write, with the same id, until it is done. A cluster that has heard no majority for a second refuses writes at once, and on a
+/// busy machine the majority may take longer.
+pub async fn write(users: &Cluster, id: RequestId, batch: &Batch) -> Result<Written, ClientError> {
+    let end = now() + DEADLINE;
+    loop {
+        let outcome = users.write(id, batch).await;
+        let refusal = outcome.as_ref().err().and_then(ClientError::refusal);
+        if !matches!(refusal, Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) || now() > end {
+            return outcome;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}

@@ -1,0 +1,13 @@
+//! Small programs and libraries in C, built with the compiler that the crate needs anyway.
+
+use std::path::Path;
+use std::process::Command;
+
+/// Builds `target` from a file below this crate's `src`.
+pub fn build(source: &str, arguments: &[&str], target: &Path) {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(source);
+    let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
+    let status = Command::new(&compiler).args(arguments).args(["-O1", "-o"]).arg(target).arg(&source).status();
+    let status = status.unwrap_or_else(|error| panic!("the C compiler {compiler} cannot be run: {error}"));
+    assert!(status.success(), "{compiler} did not build {}", source.display());
+}

@@ -1,0 +1,53 @@
+//! Helpers for tests of the key-value store.
+
+use std::process::{Command, Output, Stdio};
+
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_client::client::{ClientError, ClientSettings, Cluster};
+
+use crate::TestCluster;
+
+/// Runs `client` on the cluster.
+pub fn client(cluster: &TestCluster, arguments: &[&str]) -> Output {
+    let config = cluster.directory().join("cluster.toml");
+    let mut command = Command::new(crate::paths::binary("client"));
+    command.args(arguments).arg("--config").arg(config).stdin(Stdio::null()).output().unwrap()
+}
+
+/// Checks that the program ended with this code and printed this line.
+#[track_caller]
+pub fn check(output: &Output, code: i32, stdout: &str) {
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{error}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), stdout, "{error}");
+}
+
+/// Opens the client library for these nodes.
+pub fn library(cluster: &TestCluster, nodes: &[u16]) -> Cluster {
+    let addresses = nodes.iter().map(|node| cluster.url(*node).parse().unwrap()).collect();
+    Cluster::new(ClientSettings::new(addresses, 7)).unwrap()
+}
+
+pub fn put(key: &str, value: &str) -> Batch {
+    let (key, value) = (key.to_owned(), Some(value.to_owned()));
+    Batch { operations: vec![BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }] }
+}
+
+pub fn add(key: &str, by: i64, floor: i64) -> Batch {
+    Batch { operations: vec![BatchOperation::Add { key: key.to_owned(), by, floor: Some(floor) }] }
+}
+
+pub fn id(number: u64) -> RequestId {
+    RequestId(u128::from(number).to_be_bytes())
+}
+
+pub fn code(error: &ClientError) -> Option<ProblemCode> {
+    match error {
+        ClientError::Exchange { source: image_cloud_client::client::AttemptError::Refused(problem), .. } => {
+            Some(problem.code)
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,44 @@
+//! Shared helpers for the integration tests and benchmarks: real clusters, fault injection, and waiting on conditions.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+
+mod cluster;
+pub mod demo;
+pub mod home;
+pub mod interposer;
+pub mod kv;
+pub mod linearizability;
+pub mod machines;
+pub mod membership;
+pub mod nemesis;
+pub mod pages;
+pub mod paths;
+pub mod peers;
+pub mod people;
+pub mod runner;
+pub mod schema;
+pub mod share_link;
+pub mod single_raft;
+mod story;
+pub mod wait;
+
+pub use cluster::{PATIENT, TestCluster, write};
+pub use story::Story;
+pub use wait::{DEADLINE, wait_for};
+
+/// Every stress test holds this lock: for writing if it measures time and needs the machine to itself, otherwise for reading.
+pub static MACHINE: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
+
+/// Reads a number from the environment, by which a test can be scaled up.
+pub fn from_environment(name: &str, default: u64) -> u64 {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"));
+    std::env::var(name).map_or(default, parse)
+}
+
+/// Returns a small PNG whose pixels depend on `seed`.
+pub fn picture(seed: u8) -> Vec<u8> {
+    let image = image::RgbImage::from_fn(96, 64, |x, y| image::Rgb([seed, (x * 2) as u8, (y * 3) as u8 ^ seed]));
+    let mut file = std::io::Cursor::new(Vec::new());
+    image.write_to(&mut file, image::ImageFormat::Png).unwrap();
+    file.into_inner()
+}

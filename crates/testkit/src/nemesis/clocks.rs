@@ -1,0 +1,44 @@
+//! Sets the wall clock of each node of a cluster.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use crate::TestCluster;
+use crate::interposer;
+use crate::nemesis::packets;
+
+pub struct Clocks {
+    directory: PathBuf,
+}
+
+impl Clocks {
+    /// The clocks of the nodes that [`Clocks::spawn`] starts.
+    pub fn of(cluster: &TestCluster) -> Clocks {
+        let directory = cluster.directory().join("clocks");
+        fs::create_dir_all(&directory).unwrap();
+        Clocks { directory }
+    }
+
+    /// Starts a node whose clock can be set. The clock stays wrong while its node is down.
+    pub fn spawn(&self, cluster: &mut TestCluster, node: u16) {
+        let clock = self.of_node(node);
+        if !clock.exists() {
+            self.set(node, 0);
+        }
+        let libraries = format!("{}:{}", interposer::clock().display(), interposer::packets().display());
+        let packets = packets::file(cluster, node);
+        cluster.spawn_in(node, &[("LD_PRELOAD", libraries.into()), ("CLOCK_AHEAD", clock), ("LARGE_LOST", packets)]);
+    }
+
+    /// Sets a node's clock this many seconds ahead of the right time; a negative number sets it behind.
+    pub fn set(&self, node: u16, ahead_s: i64) {
+        // The node has mapped this file into memory, so it must never be truncated.
+        let file = File::options().create(true).truncate(false).write(true).open(self.of_node(node)).unwrap();
+        file.write_all_at(&ahead_s.to_ne_bytes(), 0).unwrap();
+    }
+
+    fn of_node(&self, node: u16) -> PathBuf {
+        self.directory.join(format!("{node}"))
+    }
+}

@@ -1,0 +1,20 @@
+//! Locates the binaries under test. Cargo passes their paths at compile time only to the package that builds them.
+
+use std::path::PathBuf;
+
+/// `target/debug`, or the directory of another profile. Tests and benchmarks run from its `deps` subdirectory.
+fn profile_directory() -> PathBuf {
+    std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
+}
+
+/// The path of `client`, `cloud-node` or `demo`.
+pub fn binary(name: &str) -> PathBuf {
+    std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or_else(|| profile_directory().join(name), PathBuf::from)
+}
+
+/// A file in `target/tmp`, which outlives the test run.
+pub fn artifact(name: &str) -> PathBuf {
+    let directory = profile_directory().with_file_name("tmp");
+    std::fs::create_dir_all(&directory).unwrap();
+    directory.join(name)
+}

@@ -1,0 +1,54 @@
+//! Waits for conditions, with a deadline. The failure message names the condition.
+
+use std::time::Duration;
+
+use image_cloud_base::time::{Moment, now};
+
+/// How long any condition may take on a busy machine.
+pub const DEADLINE: Duration = Duration::from_secs(30);
+
+/// The polling interval grows between these bounds, so that short waits end promptly and long ones cost little CPU time.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+fn poll_interval(started: Moment) -> Duration {
+    (now().since(started) / 5).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
+}
+
+/// Returns the path of a test as its program's command line expects it: without the program's name. Some tests run themselves again in a
+/// process of their own.
+pub fn full_name(module: &str, test: &str) -> String {
+    let (_program, path) = module.split_once("::").expect("tests are in modules");
+    format!("{path}::{test}")
+}
+
+/// Polls until `condition` returns a value.
+pub async fn wait_for<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
+    let started = now();
+    loop {
+        if let Some(value) = condition().await {
+            return value;
+        }
+        assert!(now() < started + DEADLINE, "after {DEADLINE:?} still not: {what}");
+        tokio::time::sleep(poll_interval(started)).await;
+    }
+}
+
+/// Like [`wait_for`], for a thread that may block.
+#[track_caller]
+pub fn eventually<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
+    eventually_within(DEADLINE, what, condition)
+}
+
+/// Like [`eventually`], with another deadline.
+#[track_caller]
+pub fn eventually_within<T>(limit: Duration, what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let started = now();
+    loop {
+        if let Some(value) = condition() {
+            return value;
+        }
+        assert!(now() < started + limit, "after {limit:?} still not: {what}");
+        std::thread::sleep(poll_interval(started));
+    }
+}

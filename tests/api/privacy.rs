@@ -1,0 +1,167 @@
+//! The privacy claims of the README and docs/sharing.md hold for the default commands.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use testkit::Story;
+use testkit::pages::{ServedPage, assert_routes_require_code, raw_status, spellings};
+use testkit::{TestCluster, picture, wait_for};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_route_of_a_local_page_requires_the_access_code() {
+    let story = Story::begin(&["alice"]).await;
+    let gallery = story.cluster.client_command(&story.words("serve --user alice --page-port 0 --pictures @"));
+    let gallery = ServedPage::start(gallery).await;
+    assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/pages/gallery/mod.rs")).await;
+    let dashboard = ServedPage::start(story.cluster.client_command("dashboard --control --port 0")).await;
+    assert_routes_require_code(&dashboard.address, include_str!("../../crates/client/src/pages/live/mod.rs")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_spelling_of_a_path_bypasses_a_nodes_authentication() {
+    let mut cluster = TestCluster::configure(1, "");
+    cluster.spawn_with(1, &["--insecure-http"]);
+    wait_for("the node accepts writes", async || (cluster.client("set a b").await.0 == 0).then_some(())).await;
+    let host = cluster.http_address(1).to_string();
+    let document: serde_json::Value = serde_json::from_str(&image_cloud::http::openapi_json()).unwrap();
+    let public = ["/livez", "/readyz", "/api/v1/openapi.json", "/api/v1/cluster/identity"];
+    for (path, operations) in
+        document["paths"].as_object().unwrap().iter().filter(|(path, _)| !public.contains(&&***path))
+    {
+        for method in operations.as_object().unwrap().keys().map(|method| method.to_uppercase()) {
+            for path in spellings(&path.replace(['{', '}'], "")) {
+                assert_eq!(raw_status(&host, &method, &path, "").await, 401, "{method} {path}");
+            }
+        }
+    }
+
+    cluster.done("shutdown 1 --yes").await;
+    wait_for("the node stands by", async || cluster.client("status").await.1.contains("stands by").then_some(())).await;
+    for (method, path) in [("GET", "/api/v1/status"), ("GET", "/api/v1/events"), ("POST", "/api/v1/node/restart")] {
+        assert_eq!(raw_status(&host, method, path, "").await, 401, "{path}");
+        for path in spellings(path) {
+            assert!([401, 503].contains(&raw_status(&host, method, &path, "").await), "{method} {path}");
+        }
+    }
+}
+
+/// A TCP proxy that records what clients send to a node.
+struct Recorder {
+    address: SocketAddr,
+    received: Arc<Mutex<Vec<u8>>>,
+}
+
+impl Recorder {
+    async fn in_front_of(node: SocketAddr) -> Recorder {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let recorder = Recorder { address: listener.local_addr().unwrap(), received: Arc::default() };
+        let received = recorder.received.clone();
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let (mut from_client, mut to_client) = client.into_split();
+                let (mut from_node, mut to_node) = TcpStream::connect(node).await.unwrap().into_split();
+                tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_client).await });
+                let received = received.clone();
+                tokio::spawn(async move {
+                    let mut buffer = vec![0; 1 << 16];
+                    while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
+                        received.lock().unwrap().extend(&buffer[..length]);
+                        let _ = to_node.write_all(&buffer[..length]).await;
+                    }
+                });
+            }
+        });
+        recorder
+    }
+
+    /// Whether the node received an image since the last call: a PNG (the original, or the encrypted PNG, which the cluster key opens) or
+    /// a JPEG (a preview, or a share link's smaller copy), raw or in base64.
+    fn saw_an_image(&self, expected_request: &str) -> bool {
+        let received = std::mem::take(&mut *self.received.lock().unwrap());
+        let contains = |needle: &[u8]| received.windows(needle.len()).any(|window| window == needle);
+        assert!(contains(expected_request.as_bytes()), "{expected_request} did not pass the proxy");
+        assert!(!contains(b"canary"), "the node received the name of an album, or a name in a share link");
+        has_image(&received)
+    }
+}
+
+fn has_image(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    ["PNG\r\n\x1a\n", "iVBORw0KGgo", "\x10JFIF\0", "/9j/4AAQ"].iter().any(|signature| text.contains(signature))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sharing_sends_no_plaintext_to_the_cluster() {
+    const UPLOAD: &str = "PUT /api/v1/kept";
+    let story = Story::begin(&["alice", "bob"]).await;
+    let recorder = Recorder::in_front_of(story.cluster.http_address(1)).await;
+    fs::write(story.path("canary.png"), picture(30)).unwrap();
+    let via_recorder = |command: &str| format!("{command} --user alice --nodes {}", recorder.address);
+    for (seed, (command, request)) in (1..).zip([
+        ("share IMAGE --to bob=1", UPLOAD),
+        ("share IMAGE --to bob=1 --local", UPLOAD),
+        ("share IMAGE --to bob=1 --preview=sharp", UPLOAD),
+        ("share IMAGE --to bob=1 --no-keep", "POST /api/v1/letters"),
+        ("share @canary.png --link canary", UPLOAD),
+        ("share IMAGE --link Grandma --original", UPLOAD),
+        ("album canary IMAGE --to bob=1 --link canary --preview", UPLOAD),
+        ("album canary IMAGE", UPLOAD),
+        ("encrypt IMAGE --to bob=1 --local -o @local.png", "POST /api/v1/"),
+        ("view @locked_1.png -o @viewed.png", "POST /api/v1/"),
+    ]) {
+        fs::write(story.path(&format!("{seed}.png")), picture(seed)).unwrap();
+        story.done(&via_recorder(&command.replace("IMAGE", &format!("@{seed}.png")))).await;
+        assert!(!recorder.saw_an_image(request), "{command}");
+    }
+
+    let serve = story.words(&via_recorder("serve --page-port 0 --pictures @"));
+    let gallery = ServedPage::start(story.cluster.client_command(&serve)).await;
+    gallery.post("lock?name=dropped.png&to=bob=1&preview=sharp", picture(20)).await;
+    assert!(!recorder.saw_an_image(UPLOAD), "gallery upload");
+    let copy: u64 = gallery.post("copy?name=linked.png", picture(21)).await.json().await.unwrap();
+    let link = json!({"copies": [copy], "name": "Grandma", "views": 1, "days": 1});
+    gallery.post("link", link.to_string().into()).await;
+    assert!(!recorder.saw_an_image(UPLOAD), "gallery link");
+
+    // The documented exception, which also shows that the recorder detects plaintext.
+    story.done(&via_recorder("encrypt @photo.png -o @job.png")).await;
+    assert!(recorder.saw_an_image("POST /api/v1/"));
+    for directory in ["data/kept", "data/node-1/raft/log"] {
+        for file in fs::read_dir(story.cluster.directory().join(directory)).unwrap() {
+            let path = file.unwrap().path();
+            // Log segments are preallocated, and this test fills only their start.
+            let content = fs::read(&path).unwrap();
+            assert!(!has_image(&content[..content.len().min(1 << 20)]), "{}", path.display());
+        }
+    }
+    // The cluster key opens an encrypted PNG, including one that `share` wrote.
+    let key = story.cluster.directory().join("data/cluster/cluster.key");
+    story.done(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
+    assert!(story.read("opened.png") == picture(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sender_cannot_choose_a_dangerous_file_name() {
+    let story = Story::begin(&["alice", "bob"]).await;
+    let names = [".bash_aliases", "-rf", "photo\u{202e}gnp.exe", "a:b.png"];
+    for name in names {
+        fs::write(story.path(name), format!("GIF89a {name}")).unwrap();
+    }
+    story.done(&format!("share {} --to bob=1 --user alice", names.map(|name| format!("@{name}")).join(" "))).await;
+    assert!(!story.done("inbox --user bob").await.contains('\u{202e}'));
+    story.done("fetch all --user bob -o @fetched/").await;
+    story.done("view @fetched --user bob -o @opened/").await;
+    let files = |directory| {
+        let entries = fs::read_dir(story.path(directory)).unwrap();
+        let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    };
+    assert_eq!(files("fetched"), ["locked_a_b.png", "locked_bash_aliases.png", "locked_photognp.png", "locked_rf.png"]);
+    assert_eq!(files("opened"), ["a_b.gif", "bash_aliases.gif", "photognp.exe.gif", "rf.gif"]);
+}

@@ -1,0 +1,111 @@
+//! A disk becomes full, faulty or read-only while its node runs. The node ends with one line and exit code 1, and the others go on. When it
+//! starts again, everything that it acknowledged is there. The faults are made at the system's boundary (`crates/testkit/src/interposer/`).
+
+use std::fs;
+
+use image_cloud::client::{ClientSettings, Cluster, Consistency};
+use image_cloud::id::RequestId;
+use image_cloud::protocol::kv::{Batch, BatchOperation};
+use rustix::io::Errno;
+use testkit::{TestCluster, wait_for};
+
+/// Writes one key after another, through whichever node leads.
+struct Writer {
+    users: Cluster,
+    acknowledged: Vec<String>,
+}
+
+impl Writer {
+    fn new(cluster: &TestCluster) -> Writer {
+        let addresses = (1..=3).map(|node| cluster.url(node).parse().unwrap()).collect();
+        Writer { users: Cluster::new(ClientSettings::new(addresses, 7)).unwrap(), acknowledged: Vec::new() }
+    }
+
+    /// Writes until this many more keys are acknowledged.
+    async fn write(&mut self, more: usize) {
+        let end = self.acknowledged.len() + more;
+        wait_for("so many writes are acknowledged", async || {
+            let key = format!("key-{}", self.acknowledged.len());
+            let (value, value_base64, expires_in_ms) = (Some("v".repeat(5000)), None, None);
+            let put = BatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
+            let id = RequestId((self.acknowledged.len() as u128).to_be_bytes());
+            if self.users.write(id, &Batch { operations: vec![put] }).await.is_ok() {
+                self.acknowledged.push(key);
+            }
+            (self.acknowledged.len() >= end).then_some(())
+        })
+        .await;
+    }
+
+    async fn everything_is_there(&self) {
+        for key in &self.acknowledged {
+            let found =
+                wait_for("an answer", async || self.users.get_key(key, Consistency::Linearizable).await.ok()).await;
+            assert!(found.is_some(), "{key} was acknowledged");
+        }
+    }
+}
+
+/// The leader's disk fails with `error`. The leader must end, and its log must have these words.
+async fn survive(error: Errno, words: &[&str]) {
+    let mut cluster = TestCluster::configure(3, testkit::PATIENT);
+    let fault = cluster.directory().join("fault");
+    for id in 1..=3 {
+        let watched = cluster.directory().canonicalize().unwrap().join(format!("data/node-{id}/raft"));
+        let faults = cluster.directory().join(format!("fault-{id}"));
+        cluster.spawn_in(
+            id,
+            &[("LD_PRELOAD", testkit::interposer::library()), ("WATCHED_ROOT", watched), ("FAULT_FROM", faults)],
+        );
+    }
+    let first = cluster.settled().await;
+    let leader = first.node.0;
+    let mut writer = Writer::new(&cluster);
+    writer.write(20).await;
+
+    fs::write(&fault, error.raw_os_error().to_string()).unwrap();
+    fs::rename(&fault, cluster.directory().join(format!("fault-{leader}"))).unwrap();
+    writer.write(20).await;
+    assert_eq!(cluster.ended(leader).await.code(), Some(1));
+    let log = cluster.log(leader);
+    let last = log.lines().last().unwrap();
+    for word in words.iter().chain(&["cloud-node: ", "its disk has failed", &format!("node {leader}")]) {
+        assert!(last.contains(word), "{word:?} is missing in the last line of:\n{log}");
+    }
+    assert!(!log.contains("panicked"), "{log}");
+    assert!(!log.contains("LogId"), "that is for whoever wrote the program:\n{log}");
+    assert!(cluster.settled_after(first.term.0).await.node.0 != leader);
+
+    // The disk has space again, or was replaced by another one with the same files.
+    let _ = fs::remove_file(cluster.directory().join(format!("fault-{leader}")));
+    cluster.spawn(leader);
+    cluster.settled().await;
+    if error == Errno::NOSPC {
+        assert!(
+            cluster.log(leader).contains("cutting off"),
+            "a part of a record was written:\n{}",
+            cluster.log(leader)
+        );
+    }
+    writer.write(5).await;
+    writer.everything_is_there().await;
+    cluster.replicas_are_equal(&[1, 2, 3]).await;
+}
+
+/// Invariant 10: a single failed sync ends the node. The next sync would succeed, but what the first one lost would never be written.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_failed_sync_ends_the_node_and_is_not_tried_again() {
+    survive(Errno::IO, &["os error 5"]).await;
+}
+
+/// A full disk takes only a part of the last write and ends the node, which starts again when there is space.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_ends_the_node_until_there_is_space() {
+    survive(Errno::NOSPC, &["No space left on device"]).await;
+}
+
+/// A disk that has become read-only, as ext4 makes it after a fault, ends the node, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_that_became_read_only_ends_the_node() {
+    survive(Errno::ROFS, &["Read-only file system"]).await;
+}

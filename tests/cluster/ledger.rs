@@ -1,0 +1,410 @@
+//! The key-value store on real processes: the commands of users, killed leaders and lost majorities.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use image_cloud::client::{ClientError, ClientSettings, Cluster, Consistency};
+use image_cloud::id::RequestId;
+use image_cloud::protocol::job::route as job_route;
+use image_cloud::protocol::kv::{Batch, BatchOperation, BulkAnswer, BulkRequest, route, text_or_base64};
+use image_cloud::protocol::ledger::KvResult;
+use image_cloud::protocol::problem::{Problem, ProblemCode};
+use image_cloud::raft::group::ANSWER_LIMIT;
+use testkit::kv::{add, check, client, code, id, library, put};
+use testkit::{PATIENT, TestCluster, wait_for, write};
+
+async fn problem(response: reqwest::Response) -> Problem {
+    serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
+}
+
+/// The commands of docs/store.md do what it says, each with its exit code.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_that_users_type() {
+    let cluster = TestCluster::start(3, PATIENT).await;
+    check(&client(&cluster, &["set", "color", "blue"]), 0, "");
+    check(&client(&cluster, &["get", "color"]), 0, "blue");
+    check(&client(&cluster, &["cas", "color", "blue", "red"]), 0, "");
+    check(&client(&cluster, &["cas", "color", "blue", "green"]), 1, "");
+    check(&client(&cluster, &["read", "color", "--raw"]), 0, "red");
+    check(&client(&cluster, &["incr", "views", "2"]), 0, "2");
+    check(&client(&cluster, &["incr", "views", "-1", "--floor", "0"]), 0, "1");
+    check(&client(&cluster, &["incr", "views", "-2", "--floor", "0"]), 1, "");
+    check(&client(&cluster, &["set", "color", "x", "--if-absent"]), 1, "");
+    // `echo` leaves such a line feed at the end of a value from standard input.
+    for (value, refused) in [("7\n", &["incr", "color"][..]), ("blue\n", &["cas", "color", "blue", "red"])] {
+        check(&client(&cluster, &["set", "color", value]), 0, "");
+        let output = client(&cluster, refused);
+        check(&output, 1, "");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("ends with a line feed"), "{output:?}");
+    }
+    check(&client(&cluster, &["delete", "color"]), 0, "");
+    check(&client(&cluster, &["delete", "color"]), 3, "");
+    check(&client(&cluster, &["get", "color"]), 3, "");
+    let listed = client(&cluster, &["list", "-o", "json"]);
+    assert!(String::from_utf8_lossy(&listed.stdout).contains(r#""key":"views","value":"1""#), "{listed:?}");
+    let leader = cluster.settled().await;
+    check(&client(&cluster, &["leader"]), 0, &format!("node {} in term {}", leader.node, leader.term));
+    let hash = client(&cluster, &["hash"]);
+    assert!(hash.status.success() && String::from_utf8_lossy(&hash.stdout).contains("equal"), "{hash:?}");
+}
+
+/// The requests of one message are done each for itself, at any node, and a repeated message does nothing twice.
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_requests_are_done_each_for_itself() {
+    let cluster = TestCluster::start(3, PATIENT).await;
+    write(&library(&cluster, &[1]), id(1), &put("color", "blue")).await.unwrap();
+    let writes = |number, batch: Batch| BulkRequest::Write { id: id(number), operations: batch.operations };
+    let reads = |key: &str, stale| BulkRequest::Read { key: key.to_owned(), stale };
+    let requests = vec![
+        reads("color", false),
+        writes(2, add("views", 3, 0)),
+        writes(3, add("color", 1, 0)),
+        reads("nothing", true),
+        writes(4, put("", "x")),
+        writes(5, put("shape", "round")),
+    ];
+    // One at a time, the nodes are asked that lead and that do not.
+    for node in 1..=3 {
+        let users = library(&cluster, &[node]);
+        let answers = wait_for("all are answered", async || {
+            let answers = users.bulk(requests.clone()).await.ok()?;
+            let is_busy = |answer: &BulkAnswer| matches!(answer, BulkAnswer::Refused(problem) if problem.status == 503);
+            (!answers.iter().any(is_busy)).then_some(answers)
+        });
+        let [
+            BulkAnswer::Read { item: Some(color), .. },
+            BulkAnswer::Written(views),
+            BulkAnswer::Refused(no_number),
+            BulkAnswer::Read { item: None, .. },
+            BulkAnswer::Refused(no_key),
+            BulkAnswer::Written(shape),
+        ] = &answers.await[..]
+        else {
+            panic!("other answers");
+        };
+        assert_eq!(color.value.as_deref(), Some("blue"));
+        assert_eq!(views.results, [KvResult::Sum(3)], "it is added once");
+        assert_eq!((no_number.code, no_key.code), (ProblemCode::Conflict, ProblemCode::BadRequest));
+        assert_eq!(shape.results, [KvResult::Put]);
+        assert_eq!(views.commit, shape.commit, "they share an entry");
+    }
+    let too_many = library(&cluster, &[1]).bulk(vec![reads("color", false); 257]).await;
+    assert_eq!(code(&too_many.unwrap_err()), Some(ProblemCode::BadRequest));
+}
+
+/// `curl` works, too: any node takes any call. The refusal of an invalid key names the reason.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_takes_every_call_and_bad_keys_are_refused() {
+    let cluster = TestCluster::start(3, PATIENT).await;
+    let leader = cluster.settled().await.node.0;
+    let follower = (1..=3).find(|node| *node != leader).unwrap();
+    let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let url = |node: u16, key: &str| format!("{}{}/{key}", cluster.url(node), route::KV);
+    for round in 1..=10u8 {
+        let value = vec![0xff, 0, round];
+        let written = http.put(url(follower, "a%2Fb")).body(value.clone()).send().await.unwrap();
+        assert!(written.status().is_success(), "it is handed on: {:?}", problem(written).await);
+        let other = 6 - leader - follower;
+        for node in [other, leader, follower] {
+            let read = http.get(url(node, "a/b")).send().await.unwrap();
+            let names = read.headers().get(job_route::LEADER).map(|leader| leader.to_str().unwrap().to_owned());
+            assert_eq!(names, (node != leader).then(|| cluster.url(leader)));
+            assert_eq!(read.headers()[route::VERSION], round.to_string(), "the latest, at node {node}");
+            assert_eq!(read.bytes().await.unwrap(), value);
+        }
+    }
+
+    let long = "k".repeat(4097);
+    let large = vec![0; (1 << 20) + 1];
+    let cases = [
+        (url(leader, ""), vec![1], ProblemCode::BadRequest, "empty"),
+        (url(leader, "%ff"), vec![1], ProblemCode::BadRequest, "UTF-8"),
+        (url(leader, &long), vec![1], ProblemCode::TooLarge, "4097"),
+        (url(leader, "k?expires_in_ms=0"), vec![1], ProblemCode::BadRequest, "1ms at least"),
+        (url(leader, "k"), large, ProblemCode::TooLarge, "1048577"),
+        (url(leader, "k?expires=5"), vec![1], ProblemCode::BadRequest, "expires"),
+    ];
+    for (url, body, code, word) in cases {
+        let problem = problem(http.put(&url).body(body).send().await.unwrap()).await;
+        assert_eq!(problem.code, code, "{problem:?}");
+        assert!(problem.detail.contains(word), "{problem:?}");
+    }
+    let limit = vec![5; 1 << 20];
+    let at_limit = http.put(url(leader, &long[..4096])).body(limit).send().await.unwrap();
+    assert!(at_limit.status().is_success(), "what is allowed fits: {:?}", problem(at_limit).await);
+    cluster.replicas_are_equal(&[1, 2, 3]).await;
+}
+
+/// An acknowledged write survives `kill -9` of the leader. A request that is repeated at the next leader is not done again.
+#[tokio::test(flavor = "multi_thread")]
+async fn acknowledged_writes_survive_the_leader_and_repeated_ids_are_done_once() {
+    let mut cluster = TestCluster::start(3, "").await;
+    let users = library(&cluster, &[1, 2, 3]);
+    let first = write(&users, id(1), &add("views", 5, 0)).await.unwrap();
+    let mut term = 0;
+    for round in 0..3 {
+        let leader = cluster.settled_after(term).await;
+        term = leader.term.0;
+        cluster.kill(leader.node.0);
+        assert_eq!(write(&users, id(1), &add("views", 5, 0)).await.unwrap(), first, "the answer of the first time");
+        write(&users, id(10 + round), &add("views", -1, 0)).await.unwrap();
+        cluster.spawn(leader.node.0);
+    }
+    cluster.settled().await;
+    let views = users.get_key("views", Consistency::Linearizable).await.unwrap().unwrap();
+    assert_eq!(&views.bytes[..], b"2");
+    let other = write(&users, id(1), &add("views", 6, 0)).await.unwrap_err();
+    assert_eq!(code(&other), Some(ProblemCode::BadRequest), "{other}");
+    cluster.replicas_are_equal(&[1, 2, 3]).await;
+}
+
+/// Whatever a node waits for, whoever asks it is answered in time: here its leader hangs, with a majority of the nodes, so nobody else can lead.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_is_answered_in_time_while_the_leader_hangs() {
+    let cluster = TestCluster::start(3, "").await;
+    let leader = cluster.settled().await.node.0;
+    let mut others = (1..=3).filter(|node| *node != leader);
+    let (asked, hung) = (others.next().unwrap(), others.next().unwrap());
+    let http = reqwest::Client::new();
+    let url = format!("{}{}/color", cluster.url(asked), route::KV);
+    assert!(http.put(&url).body("blue").send().await.unwrap().status().is_success());
+    cluster.signal(leader, Signal::STOP);
+    cluster.signal(hung, Signal::STOP);
+    // The last callers come when the leader is already missed.
+    let calls = (0..40).map(async |number| {
+        tokio::time::sleep(Duration::from_millis(50 * number)).await;
+        let write = async { problem(http.put(&url).body("red").send().await.unwrap()).await.code };
+        let read = async { problem(http.get(&url).send().await.unwrap()).await.code };
+        // Half a second more for a busy machine.
+        tokio::time::timeout(ANSWER_LIMIT + Duration::from_millis(500), async { tokio::join!(write, read) }).await
+    });
+    for (number, answer) in futures::future::join_all(calls).await.into_iter().enumerate() {
+        let (write, read) = answer.unwrap_or_else(|_| panic!("caller {number} was left waiting"));
+        assert!(
+            matches!(write, ProblemCode::OutcomeUnknown | ProblemCode::NoLeader | ProblemCode::NoQuorum),
+            "{write:?}"
+        );
+        assert!(matches!(read, ProblemCode::NoLeader | ProblemCode::NoQuorum), "{read:?}");
+    }
+    cluster.signal(leader, Signal::CONT);
+    cluster.signal(hung, Signal::CONT);
+}
+
+/// A follower that is cut off does not redirect callers to the leader that it cannot hear, but reports that there is no quorum.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_misses_its_leader_sends_nobody_there() {
+    let cluster = TestCluster::start(3, "").await;
+    let leader = cluster.settled().await.node.0;
+    let lonely = (1..=3).find(|node| *node != leader).unwrap();
+    let others: Vec<String> = (1..=3).filter(|node| *node != lonely).map(|node| node.to_string()).collect();
+    cluster.done(&format!("partition {}/{lonely}", others.join(","))).await;
+    let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let url = format!("{}{}/color", cluster.url(lonely), route::KV);
+    testkit::wait_for("it says that there is no quorum", async || {
+        let written = problem(http.put(&url).body("lost").send().await.unwrap()).await;
+        let read = problem(http.get(&url).send().await.unwrap()).await;
+        (written.code == ProblemCode::NoQuorum && read.code == ProblemCode::NoQuorum).then_some(())
+    })
+    .await;
+    cluster.done("heal").await;
+    cluster.settled().await;
+    cluster.replicas_are_equal(&[1, 2, 3]).await;
+}
+
+/// A key expires in time, even if there are no writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_expires_although_nobody_writes() {
+    let cluster = TestCluster::single("").await;
+    let users = library(&cluster, &[1]);
+    let operations = vec![BatchOperation::Put {
+        key: "session".into(),
+        value: Some("alice".into()),
+        value_base64: None,
+        expires_in_ms: Some(300),
+    }];
+    users.write(id(1), &Batch { operations }).await.unwrap();
+    testkit::wait_for("the key is gone", async || {
+        users.get_key("session", Consistency::Linearizable).await.unwrap().is_none().then_some(())
+    })
+    .await;
+}
+
+/// Of ten times the writes that may wait, the surplus is refused at once, with its own error code. The writes that were taken are answered.
+#[tokio::test(flavor = "multi_thread")]
+async fn too_many_writes_are_refused_at_once() {
+    let cluster = TestCluster::single("").await;
+    let url = format!("{}{}/load", cluster.url(1), route::KV);
+    let http = reqwest::Client::builder().timeout(Duration::from_secs(20)).build().unwrap();
+    // Each caller reads its refusal at once, because the node soon closes the connection.
+    let writes = (0..400).map(async |_| {
+        let response = http.put(&url).body(vec![7; 1 << 19]).send().await.unwrap();
+        let is_done = response.status().as_u16() == 200;
+        if !is_done {
+            let problem = problem(response).await;
+            assert_eq!(problem.code, ProblemCode::Overloaded, "{problem:?}");
+            assert!(problem.retry_after_ms.is_some(), "{problem:?}");
+        }
+        is_done
+    });
+    assert!(futures::future::join_all(writes).await.contains(&true), "what was taken is answered");
+}
+
+/// Each write over the limit of waiting writes is refused with its own error code and the time to wait. Acknowledged writes are there, and
+/// refused ones are not.
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_over_the_limit_are_shed_and_none_is_lost() {
+    let cluster = TestCluster::start(3, &format!("{PATIENT}[limits]\nwaiting_writes = 8\n")).await;
+    let leader = cluster.settled().await.node.0;
+    let http = reqwest::Client::new();
+    let (mut done, mut shed) = (BTreeSet::new(), 0);
+    for round in 0..100 {
+        let writes = (0..80).map(async |number| {
+            let key = format!("{round:03}-{number:02}");
+            let url = format!("{}{}/{key}", cluster.url(leader), route::KV);
+            (key, http.put(url).body("x").send().await.unwrap())
+        });
+        for (key, response) in futures::future::join_all(writes).await {
+            if response.status().is_success() {
+                done.insert(key);
+                continue;
+            }
+            let pause: u64 = response.headers()["retry-after"].to_str().unwrap().parse().unwrap();
+            let problem = problem(response).await;
+            assert_eq!((problem.code, problem.status), (ProblemCode::Overloaded, 503), "{problem:?}");
+            assert!(problem.retry_after_ms.unwrap().div_ceil(1000) == pause && pause > 0, "{problem:?}");
+            shed += 1;
+        }
+        if round >= 2 && shed > 0 {
+            break;
+        }
+    }
+    assert!(shed > 0, "nothing was shed of {} writes", done.len());
+    let users = library(&cluster, &[1, 2, 3]);
+    let (mut found, mut after) = (BTreeSet::new(), None);
+    loop {
+        let page = users.list_keys("", after.as_deref(), 1000, Consistency::Linearizable).await.unwrap();
+        found.extend(page.items.into_iter().map(|item| item.key));
+        if !page.more {
+            break;
+        }
+        after = found.last().cloned();
+    }
+    assert_eq!(found, done);
+}
+
+/// The configuration sets the limits of keys and values. With a lower limit, larger keys are refused with its name. With a higher one,
+/// larger values travel between nodes.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_limits_of_keys_and_values_can_be_configured() {
+    let cluster = TestCluster::start(3, &format!("{PATIENT}[limits]\nkey_bytes = 8\nvalue_kib = 1536\n")).await;
+    let leader = cluster.settled().await.node.0;
+    let url = |key: &str| format!("{}{}/{key}", cluster.url(leader), route::KV);
+    let http = reqwest::Client::new();
+    let value = vec![7; 1536 << 10];
+    assert!(http.put(url("12345678")).body(value.clone()).send().await.unwrap().status().is_success());
+    let users = library(&cluster, &[1, 2, 3]);
+    assert_eq!(users.get_key("12345678", Consistency::Linearizable).await.unwrap().unwrap().bytes.len(), value.len());
+    for (key, body, limit) in
+        [("123456789", value.clone(), "limits.key_bytes"), ("k", [value, vec![7]].concat(), "limits.value_kib")]
+    {
+        let refused = problem(http.put(url(key)).body(body).send().await.unwrap()).await;
+        assert_eq!(refused.code, ProblemCode::TooLarge);
+        assert!(refused.detail.contains(limit), "{refused:?}");
+    }
+    cluster.replicas_are_equal(&[1, 2, 3]).await;
+}
+
+/// A watcher gets every change once and in order, even if the node that it watches is killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_goes_on_at_another_node_without_a_gap() {
+    let mut cluster = TestCluster::start(3, PATIENT).await;
+    let leader = cluster.settled().await.node.0;
+    let follower = (1..=3).find(|node| *node != leader).unwrap();
+    let users = library(&cluster, &[leader]);
+    let first = users.write(id(1), &put("seen/0", "0")).await.unwrap();
+    let mut watch = library(&cluster, &[follower, leader]).watch("seen/", Some(first.revision - 1));
+    assert_eq!(watch.next().await.unwrap().key, "seen/0", "what was before is asked for by its revision");
+    for number in 1..=20u64 {
+        if number == 10 {
+            cluster.kill(follower);
+        }
+        users.write(id(100 + number), &put("other", "x")).await.unwrap();
+        let written = users.write(id(1 + number), &put(&format!("seen/{number}"), "x")).await.unwrap();
+        let changed = tokio::time::timeout(testkit::DEADLINE, watch.next()).await.expect("it is told").unwrap();
+        assert_eq!((changed.key, changed.revision), (format!("seen/{number}"), written.revision));
+    }
+    users.write(id(1000), &Batch { operations: vec![BatchOperation::Delete { key: "seen/1".into() }] }).await.unwrap();
+    assert_eq!(watch.next().await.unwrap().item, None);
+}
+
+/// `set`, `get` and `delete` work for any key, whatever it looks like in a URL.
+#[tokio::test(flavor = "multi_thread")]
+async fn any_key_is_set_read_and_removed() {
+    let cluster = TestCluster::single("").await;
+    let users = library(&cluster, &[1]);
+    let keys = [
+        "foo", "/foo", "//foo", "foo/", "a/../b", "b", "a/./b", "a//b", ".", "..", "../a", "%2e%2e", "a%2fb",
+        "a b?c#d", "\\",
+    ];
+    for (number, key) in (1..).zip(keys) {
+        users.write(id(number), &put(key, key)).await.unwrap();
+    }
+    for (number, key) in (100..).zip(keys) {
+        let found = users.get_key(key, Consistency::Linearizable).await.unwrap();
+        assert_eq!(found.expect(key).bytes, key.as_bytes(), "{key:?}");
+        let delete = Batch { operations: vec![BatchOperation::Delete { key: key.into() }] };
+        users.write(id(number), &delete).await.unwrap();
+        assert_eq!(users.get_key(key, Consistency::Linearizable).await.unwrap(), None, "{key:?}");
+    }
+}
+
+/// A value that takes six times its size in JSON is read, listed and watched like any other. And a watcher learns its first revision before
+/// anything has changed.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_largest_values_are_listed_and_watched() {
+    let cluster = TestCluster::single("").await;
+    let users = library(&cluster, &[1]);
+    let zeros = vec![0u8; 1 << 20];
+    let (value, value_base64) = text_or_base64(&zeros);
+    let mut revisions = Vec::new();
+    for number in 1..=3u64 {
+        let (value, value_base64) = (value.clone(), value_base64.clone());
+        let operation = BatchOperation::Put { key: format!("k{number}"), value, value_base64, expires_in_ms: None };
+        revisions.push(users.write(id(number), &Batch { operations: vec![operation] }).await.unwrap().revision);
+    }
+    let page = users.list_keys("k", None, 1000, Consistency::Linearizable).await.unwrap();
+    assert_eq!((page.items.len(), page.more), (1, true), "a page is bounded");
+    assert_eq!(page.items[0].bytes().unwrap(), zeros);
+    let mut watch = users.watch("k", Some(revisions[0] - 1));
+    for revision in revisions {
+        let changed = tokio::time::timeout(testkit::DEADLINE, watch.next()).await.expect("it is told").unwrap();
+        assert_eq!((changed.revision, changed.item.unwrap().bytes().unwrap().len()), (revision, zeros.len()));
+    }
+}
+
+/// A full store says so, and goes on: repeated requests get their answers again, and deleting makes room.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_store_refuses_to_grow_and_nothing_else() {
+    let cluster = TestCluster::single("[limits]\nledger_mib = 1\n").await;
+    let users = Cluster::new(ClientSettings::new(vec![cluster.url(1).parse().unwrap()], 7)).unwrap();
+    let put = async |number: u128| {
+        let (key, value) = (number.to_string(), Some("v".repeat((1 << 20) * 6 / 10)));
+        let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
+        users.write(RequestId(number.to_be_bytes()), &Batch { operations: vec![put] }).await
+    };
+    let is_full = |error: &ClientError| match error {
+        ClientError::Exchange { source: image_cloud::client::AttemptError::Refused(problem), .. } => {
+            problem.code == ProblemCode::StorageFull
+        }
+        _ => false,
+    };
+    let first = put(1).await.unwrap();
+    let refused = put(2).await.unwrap_err();
+    assert!(is_full(&refused), "{refused}");
+    assert_eq!(put(1).await.unwrap(), first, "it was done already");
+    let delete = Batch { operations: vec![BatchOperation::Delete { key: "1".to_owned() }] };
+    users.write(RequestId(99u128.to_be_bytes()), &delete).await.unwrap();
+    put(2).await.unwrap();
+}

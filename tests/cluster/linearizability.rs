@@ -1,0 +1,9 @@
+//! A short history under the nemesis. `tests/stress/linearizability.rs` runs longer ones.
+
+use image_cloud::time::unix_millis;
+use testkit::{from_environment, linearizability};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_history_under_faults_is_linearizable() {
+    linearizability::run(from_environment("SEED", unix_millis()), 3, 10, 400).await;
+}

@@ -1,0 +1,14 @@
+//! Tests without node processes: the simulator, the model checker, crash points, released formats and import rules.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+
+mod crash_points;
+mod election_model;
+mod elections;
+mod fuzz_corpus;
+mod history_checks;
+mod imports;
+mod levels;
+mod raft_simulation;
+mod raft_storage;
+mod stability;

@@ -1,0 +1,17 @@
+//! Long histories under the nemesis, on three and five nodes.
+
+use image_cloud::time;
+
+/// The answers of a cluster whose nodes are killed, paused and partitioned are those of a single store, in an order that respects time.
+/// Afterwards all replicas are equal.
+#[tokio::test(flavor = "multi_thread")]
+async fn histories_under_a_nemesis_are_linearizable() {
+    // On an overloaded machine so many calls time out that the checker cannot decide the history.
+    let _exclusive = testkit::MACHINE.write().await;
+    let histories = testkit::from_environment("HISTORIES", 2);
+    let operations = testkit::from_environment("OPERATIONS", 2_000) as usize;
+    let seed = testkit::from_environment("SEED", time::unix_millis());
+    for history in 0..histories {
+        testkit::linearizability::run(seed + history, if history % 2 == 0 { 3 } else { 5 }, 50, operations).await;
+    }
+}

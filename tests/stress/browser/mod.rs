@@ -1,0 +1,207 @@
+//! A headless browser, as wide as a phone, which uses the pages as people do.
+
+mod gallery;
+mod inside;
+mod live;
+mod share_page;
+
+use std::fs;
+use std::ops::Deref;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use image_cloud::pages::{Files, Page};
+use image_cloud::time::now;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use thirtyfour::prelude::*;
+use thirtyfour::stringmatch::StringMatch;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
+
+use testkit::DEADLINE;
+
+/// How often a page is looked at for what it should show.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// A browser and its driver. Both end when this is dropped. It has all methods of [`WebDriver`], too.
+pub struct Browser {
+    // The order matters: the browser ends through its driver.
+    driver: WebDriver,
+    _process: Child,
+    _output: BufReader<ChildStdout>,
+    _directory: TempDir,
+}
+
+impl Deref for Browser {
+    type Target = WebDriver;
+
+    fn deref(&self) -> &WebDriver {
+        &self.driver
+    }
+}
+
+impl Browser {
+    /// Starts a browser, which must be installed.
+    pub async fn start() -> Browser {
+        let directory = tempfile::tempdir().unwrap();
+        let mut command = Command::new("chromedriver");
+        command.arg("--port=0").env("TMPDIR", directory.path()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut process =
+            command.kill_on_drop(true).spawn().expect("chromedriver is missing: install chromium and chromium-driver");
+        let mut output = BufReader::new(process.stdout.take().unwrap());
+        let port: u16 = loop {
+            let mut line = String::new();
+            assert!(output.read_line(&mut line).await.unwrap() > 0, "chromedriver ended");
+            if let Some((_, port)) = line.split_once("started successfully on port ") {
+                break port.trim().trim_end_matches('.').parse().unwrap();
+            }
+        };
+        let mut wanted = DesiredCapabilities::chrome();
+        // The browser resolves no host names of the internet, so no request leaves the machine, even if a page makes one.
+        for argument in [
+            "--headless=new",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-dev-shm-usage",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+        ] {
+            wanted.add_arg(argument).unwrap();
+        }
+        // An emulated phone may be narrower than 500 pixels, and a window may not.
+        let phone = json!({"deviceMetrics": {"width": 360, "height": 640, "pixelRatio": 1.0}});
+        wanted.add_experimental_option("mobileEmulation", phone).unwrap();
+        wanted.set("goog:loggingPrefs", json!({"browser": "ALL", "performance": "ALL"})).unwrap();
+        let driver = WebDriver::new(format!("http://127.0.0.1:{port}"), wanted).await.unwrap();
+        Browser { driver, _process: process, _output: output, _directory: directory }
+    }
+
+    /// Presses keys one after another: text, or special ones such as `Key::Tab`.
+    pub async fn press(&self, keys: impl Into<TypingData>) {
+        self.action_chain().send_keys(keys).perform().await.unwrap();
+    }
+
+    /// Puts the page's clock forward by a second. Pages ignore clicks that come too early to be meant for what has just appeared.
+    pub async fn let_time_pass(&self) {
+        const SECOND: &str = "const now = performance.now.bind(performance); performance.now = () => now() + 1000;";
+        self.execute(SECOND, Vec::new()).await.unwrap();
+    }
+
+    /// Holds Enter down. Like a keyboard, this repeats the key.
+    pub async fn hold_enter(&self) {
+        let devtools = self.cdp();
+        let enter = |kind: &str, is_repeated: bool| {
+            let key = json!({"type": kind, "key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13, "text": "\r",
+                "autoRepeat": is_repeated});
+            devtools.send_raw("Input.dispatchKeyEvent", key)
+        };
+        enter("keyDown", false).await.unwrap();
+        for _ in 0..5 {
+            self.let_time_pass().await;
+            enter("keyDown", true).await.unwrap();
+        }
+        enter("keyUp", false).await.unwrap();
+    }
+
+    /// kill -9 for the browser, which is a child of its driver.
+    pub async fn kill(self) {
+        let driver = self._process.id().unwrap();
+        let children = fs::read_to_string(format!("/proc/{driver}/task/{driver}/children")).unwrap();
+        for browser in children.split_whitespace() {
+            kill_process(Pid::from_raw(browser.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        }
+    }
+
+    /// Presses Tab until the element with this name has the focus.
+    pub async fn tab_to(&self, name: &str) {
+        const NAME: &str = "const e = document.activeElement;
+            return (e.ariaLabel ?? e.labels?.[0]?.innerText ?? e.innerText ?? '').trim();";
+        let mut passed = Vec::new();
+        while passed.len() < 50 {
+            self.press(Key::Tab).await;
+            let found: String = self.execute(NAME, Vec::new()).await.unwrap().convert().unwrap();
+            if found.starts_with(name) {
+                return;
+            }
+            passed.push(found);
+        }
+        panic!("Tab does not come to {name:?}, only to {passed:#?}");
+    }
+
+    /// Waits for an element that shows this text.
+    pub async fn shows(&self, css: &str, text: &str) -> WebElement {
+        let deadline = now() + DEADLINE;
+        let find = async || {
+            let query = self.query(By::Css(css)).wait(DEADLINE, LOOK).with_text(StringMatch::new(text).partial());
+            query.and_displayed().first().await
+        };
+        let mut found = find().await;
+        // The page may replace an element between the moment it is found and the moment its text is read.
+        while found.as_ref().is_err_and(|error| error.to_string().contains("stale element")) && now() < deadline {
+            found = find().await;
+        }
+        match found {
+            Ok(element) => element,
+            Err(error) => {
+                let page = self.find(By::Tag("body")).await.unwrap().text().await.unwrap();
+                let log = self.browser_log().await.unwrap();
+                panic!("{css} does not show {text:?}: {error}\n--- the page\n{page}\n--- its log\n{log:#?}")
+            }
+        }
+    }
+
+    /// Returns the addresses on other servers than the page's that were requested since the last call.
+    pub async fn requests_elsewhere(&self, page: &str) -> Vec<String> {
+        let own: String = page.split_inclusive('/').take(3).collect();
+        let url = |message: &str| {
+            let event: Value = serde_json::from_str(message).unwrap();
+            let parameters = &event["message"]["params"];
+            let url = parameters["request"]["url"].as_str().or(parameters["url"].as_str());
+            url.filter(|_| event["message"]["method"].as_str().is_some_and(|method| method.starts_with("Network.")))
+                .map(str::to_owned)
+        };
+        let log = self.get_log("performance").await.unwrap();
+        let urls = log.iter().filter_map(|entry| url(&entry.message));
+        urls.filter(|url| !["blob:", "data:", &own].iter().any(|start| url.starts_with(start))).collect()
+    }
+
+    /// Saves a screenshot to `target/tmp/NAME.png`, for people to look at.
+    pub async fn photograph(&self, name: &str) {
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name).with_extension("png");
+        self.screenshot(&path).await.unwrap();
+    }
+}
+
+const FILES: Files = Files {
+    html: "<!doctype html><meta name=viewport content='width=device-width'><link rel=stylesheet href=style.css>\
+           <button>Ask</button><p></p><script type=module src=script.js></script>",
+    style: include_str!("../../../crates/client/src/pages/common.css"),
+    script: concat!(
+        include_str!("../../../crates/client/src/pages/common.js"),
+        "document.querySelector('button').addEventListener('click', async () => {
+           document.querySelector('p').append(await (await call('width')).text(), ` and ${innerWidth} pixels`);
+         });"
+    ),
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_works_by_keyboard_and_asks_no_other_host() {
+    let _shared = testkit::MACHINE.read().await;
+    let browser = Browser::start().await;
+    let answer = |config: &mut actix_web::web::ServiceConfig| {
+        config.route("/width", actix_web::web::get().to(|| async { "an answer" }));
+    };
+    let (page, other) = (Page::open(0, FILES, answer).unwrap(), Page::open(0, FILES, answer).unwrap());
+    browser.goto(&page.address).await.unwrap();
+    browser.press(Key::Tab + Key::Enter).await;
+    browser.shows("p", "an answer and 360 pixels").await;
+    browser.photograph("keyboard").await;
+    assert_eq!(browser.requests_elsewhere(&page.address).await, [""; 0]);
+    // The check can fail.
+    browser.goto(&other.address).await.unwrap();
+    assert!(!browser.requests_elsewhere(&page.address).await.is_empty());
+    drop(page);
+    drop(other);
+}

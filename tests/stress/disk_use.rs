@@ -1,0 +1,59 @@
+//! The disk use of a node stays bounded, even while a follower that will need the log is down.
+
+use std::fs;
+use std::path::Path;
+
+use image_cloud::client::{ClientSettings, Cluster};
+use image_cloud::id::RequestId;
+use image_cloud::protocol::kv::{Batch, BatchOperation};
+use testkit::{TestCluster, wait_for};
+
+const MIB: usize = 1 << 20;
+
+/// The size of all files below a directory, in bytes. Files may be deleted in the meantime.
+fn size_of(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).unwrap().filter_map(Result::ok);
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => size_of(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    };
+    entries.map(size).sum()
+}
+
+/// Enough for two snapshots of 4 MiB, a log of up to 4 MiB, the writes while a snapshot is made, and log files of 8 MiB.
+const LIMIT: u64 = 64 * MIB as u64;
+
+/// Writes 100 MiB to four keys, first with three nodes, then with two. The third node comes back and gets a snapshot.
+#[tokio::test(flavor = "multi_thread")]
+async fn disk_use_stays_bounded_while_a_follower_is_down() {
+    let _shared = testkit::MACHINE.read().await;
+    let mut cluster = TestCluster::start(3, "[log]\nsnapshot_mib = 4\nkeep_mib = 1\n").await;
+    let leader = cluster.settled().await.node.0;
+    let down = leader % 3 + 1;
+    let addresses = (1..=3).map(|node| cluster.url(node).parse().unwrap()).collect();
+    let users = Cluster::new(ClientSettings::new(addresses, 7)).unwrap();
+    let (mut most, mut times_late) = (0, 0);
+    for number in 0..100u128 {
+        if number == 20 {
+            cluster.kill(down);
+        }
+        let (key, value) = ((number % 4).to_string(), Some("v".repeat(MIB)));
+        let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
+        testkit::write(&users, RequestId(number.to_be_bytes()), &Batch { operations: vec![put] }).await.unwrap();
+        let largest = || {
+            let running = (1..=3).filter(|node| number < 20 || *node != down);
+            let sizes = running.map(|node| size_of(&cluster.directory().join(format!("data/node-{node}/raft"))));
+            sizes.max().unwrap()
+        };
+        let now = largest();
+        (most, times_late) = (most.max(now), times_late + usize::from(now >= LIMIT));
+        // While the disk is slow with a snapshot, more may be on it.
+        wait_for("less than 64 MiB are on disk", async || (largest() < LIMIT).then_some(())).await;
+    }
+    assert!(times_late <= 3, "snapshots are made only while nobody writes: {times_late} times too much was on disk");
+    println!("the most on disk: {} MiB", most as usize / MIB);
+    cluster.spawn(down);
+    cluster.settled().await;
+    cluster.replicas_are_equal(&[1, 2, 3]).await;
+}

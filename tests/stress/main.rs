@@ -1,0 +1,21 @@
+//! Browsers, network namespaces and long runs. Run with `cargo test --test stress`; plain `cargo test` skips this suite.
+//!
+//! Needs Chromium, chromedriver, iproute2, and root or user namespaces. A missing tool fails the tests. Each test must hold
+//! [`testkit::MACHINE`].
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+
+mod alone;
+mod browser;
+mod demo_report;
+mod disk_use;
+mod home;
+mod kills;
+mod ledger;
+mod lessons;
+mod membership;
+mod namespaces;
+mod peers;
+mod runner;
+mod standby;
+mod upgrades;
