@@ -84,7 +84,7 @@ async fn a_link_expires_and_its_port_serves_nothing_else() {
     assert!(status.text().await.unwrap().starts_with("<!doctype html>"));
     let link = Opened::new(&story, &url);
     testkit::wait_for("the link has expired", async || {
-        // The ledger's date advances with each write.
+        // The ledger's clock advances with each write.
         story.cluster.done("incr ticks").await;
         link.look().await.err().filter(|problem| problem.code == ProblemCode::NotFound)
     })
@@ -92,7 +92,7 @@ async fn a_link_expires_and_its_port_serves_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_keeps_its_location_is_named_in_a_warning() {
+async fn sharing_warns_about_location_metadata() {
     let story = Story::begin(&["alice"]).await;
     fs::write(story.path("scan.tif"), b"II*\0 with GPS tags").unwrap();
     for command in ["share", "album Trip"] {
@@ -100,4 +100,17 @@ async fn an_image_that_keeps_its_location_is_named_in_a_warning() {
         let warnings: Vec<&str> = output.lines().filter(|line| line.contains("location data")).collect();
         assert!(matches!(warnings[..], [warning] if warning.contains("scan.tif")), "{output}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn album_edits_keep_images_with_unusual_names_in_the_link() {
+    let story = Story::begin(&["alice"]).await;
+    let names = ["..png", ".hidden", "no-extension", "two.dots.PNG"];
+    for (seed, name) in (1..).zip(names) {
+        fs::write(story.path(name), picture(seed)).unwrap();
+    }
+    let create = format!("album Trip @{} --link Grandma=3 --user alice", names.join(" @"));
+    let link = Opened::new(&story, &story.client(&create).await.1);
+    story.done("album Trip --link Grandma=5 --user alice").await;
+    assert_eq!(left(&link.look().await.unwrap()), [5; 4]);
 }

@@ -1,4 +1,4 @@
-//! A short history under the nemesis. `tests/stress/linearizability.rs` runs longer ones.
+//! A short history under the nemesis. `tests/stress/alone/linearizability.rs` runs longer ones.
 
 use image_cloud::time::unix_millis;
 use testkit::{from_environment, linearizability};

@@ -1,4 +1,4 @@
-//! Real processes under real faults: kills, pauses, partitions, disk errors, membership changes and upgrades.
+//! Real processes under real faults: kills, pauses, partitions, disk errors and membership changes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 

@@ -1,6 +1,6 @@
 //! Real processes whose links the `client` program cuts, slows down or makes lossy. The comment of each test is the promise that it keeps.
 //!
-//! Tests that nothing happens for a long time run in the simulator (`tests/model/stability.rs`).
+//! Tests that assert long-term stability run in the simulator (`tests/model/stability.rs`).
 
 use image_cloud::protocol::event::{Event, EventKind};
 use image_cloud::protocol::job::route;

@@ -40,6 +40,13 @@ async fn a_killed_coordinator_is_replaced_and_comes_back() {
     cluster.spawn(first.node.0);
     let third = cluster.settled().await;
     assert_eq!(third, second, "a node that comes back deposes nobody");
+    let follower = (1..=3).find(|id| ![first.node.0, second.node.0].contains(id)).unwrap();
+    cluster.stop(follower).await;
+    cluster.spawn(follower);
+    assert_eq!(cluster.settled().await, second, "neither does a restarted follower");
+    for id in 1..=3 {
+        assert_eq!(cluster.status_of(id).await.term, second.term, "node {id}");
+    }
     cluster.won_terms(&[1, 2, 3]).await;
     for id in 1..=3 {
         cluster.stop(id).await;
@@ -110,7 +117,7 @@ async fn a_failed_node_is_silent_and_recovers_by_state_sync() {
     let first = cluster.settled().await;
     let failed = first.node.0;
     // This is long enough for the others to elect a new coordinator.
-    cluster.fail(failed, Duration::from_secs(6)).await;
+    cluster.fail(failed, Duration::from_secs(8)).await;
     assert!(cluster.status(failed).await.is_none(), "a Failed node answered");
     let other = cluster.running().into_iter().find(|id| *id != failed).unwrap();
     let second = wait_for("the others confirm a new coordinator", async || {

@@ -7,7 +7,7 @@
 //! Members are added and removed, and lose their disks, by the rules of `core::membership`. A stand-in for the election core nominates the
 //! node with the longest log among the running ones. Besides, any node campaigns at random, even on false agreements, because Raft must
 //! stay safe whatever is nominated. Meanwhile callers write and read the ledger. Afterwards their history is checked, by search and by
-//! commit index. The promises of Raft and of the ledger have names: see `simulation::invariants`.
+//! commit index. The promises of Raft and of the ledger have names: see `sim::invariants`.
 //!
 //! `RAFT_SIMULATION_SEED=17 cargo test --test model raft_simulation` repeats one seed. `RAFT_SIMULATION_COUNT=1000` runs more seeds.
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,15 +1,18 @@
 //! Faults that must cause no election, or exactly one. These tests watch the cluster for seconds of virtual time.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use image_cloud::core::election;
+use image_cloud::node::cores::Effect;
 use image_cloud::protocol::codec;
 use image_cloud::protocol::status::Leadership;
 use image_cloud::raft::messages::{Envelope, Request};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use sim::disk::Honesty;
-use sim::stage::{Stage, now};
+use sim::stage::{Audience, Stage, now};
 use sim::world::{Content, Message, NODES, Post, World};
 use testkit::from_environment;
 
@@ -17,6 +20,7 @@ use crate::elections::{knows, until_led, watch};
 
 /// Longer than the dead-man switch (3 s) plus Raft's longest election timeout (2.4 s).
 const ALL_TIMEOUTS: Duration = Duration::from_secs(6);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -51,6 +55,8 @@ impl Post for Network {
 struct Scenario {
     stage: Stage,
     network: Arc<Network>,
+    /// How often any node has given up on the coordinator.
+    coordinator_losses: Arc<AtomicUsize>,
     first: Leadership,
     leader: usize,
     followers: [usize; 2],
@@ -62,7 +68,15 @@ impl Scenario {
         for seed in 0..from_environment("SEEDS", seeds) {
             println!("seed {seed}");
             let network = Arc::new(Network::default());
-            let stage = Stage::new(World::new(seed, Honesty::Honest).with_post(network.clone()), Vec::new(), None);
+            let coordinator_losses = Arc::new(AtomicUsize::default());
+            let losses = coordinator_losses.clone();
+            let audience: Audience = Arc::new(move |_, _, effect| {
+                if matches!(effect, Effect::Election(election::Effect::CoordinatorLost)) {
+                    losses.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            let world = World::new(seed, Honesty::Honest).with_post(network.clone());
+            let stage = Stage::new(world, Vec::new(), Some(audience));
             SimRuntime::with_seed(seed).block_on(async {
                 for index in 0..NODES {
                     stage.start(index).await;
@@ -70,7 +84,7 @@ impl Scenario {
                 let first = until_led(&stage, None, Duration::from_secs(5)).await.unwrap();
                 let leader = usize::from(first.node.0) - 1;
                 let followers = [(leader + 1) % NODES, (leader + 2) % NODES];
-                let scenario = Scenario { stage, network, first, leader, followers };
+                let scenario = Scenario { stage, network, coordinator_losses, first, leader, followers };
                 scenario.assert_converges_on(first).await;
                 test(&scenario).await;
             });
@@ -81,12 +95,22 @@ impl Scenario {
     async fn assert_stable(&self, nodes: &[usize], duration: Duration) {
         let end = now() + duration;
         while now() < end {
-            watch(&self.stage, Duration::from_millis(50)).await.unwrap();
+            watch(&self.stage, POLL_INTERVAL).await.unwrap();
             for index in 0..NODES {
                 let term = self.stage.look(index, |cores| cores.raft.term);
                 assert!(term.is_none_or(|term| term <= self.first.term), "node {} is in term {term:?}", index + 1);
             }
             assert!(nodes.iter().all(|index| knows(&self.stage, *index) == Some(self.first)), "{nodes:?}");
+        }
+    }
+
+    /// Asserts for longer than all timeouts that these nodes name no coordinator.
+    async fn assert_no_coordinator(&self, nodes: &[usize]) {
+        self.assert_stable(&[], SETTLE_TIME).await;
+        let end = now() + ALL_TIMEOUTS;
+        while now() < end {
+            self.assert_stable(&[], POLL_INTERVAL).await;
+            assert!(nodes.iter().all(|index| knows(&self.stage, *index).is_none()), "{nodes:?}");
         }
     }
 
@@ -163,6 +187,7 @@ fn slow_links_cause_no_election() {
     Scenario::run(2, async |scenario| {
         scenario.network.0.lock().unwrap().latency = Duration::from_millis(50);
         scenario.assert_stable(&[0, 1, 2], ALL_TIMEOUTS).await;
+        assert_eq!(scenario.coordinator_losses.load(Ordering::Relaxed), 0, "a node suspected the coordinator");
     });
 }
 
@@ -171,8 +196,7 @@ fn a_fully_partitioned_cluster_elects_no_coordinator_and_recovers() {
     Scenario::run(2, async |scenario| {
         let stage = &scenario.stage;
         (0..NODES).for_each(|index| stage.world.isolate(index, true));
-        scenario.assert_stable(&[], ALL_TIMEOUTS).await;
-        assert_eq!(scenario.followers.map(|index| knows(stage, index)), [None; 2]);
+        scenario.assert_no_coordinator(&scenario.followers).await;
         stage.world.heal_network();
         watch(stage, Duration::from_secs(2)).await.unwrap();
         scenario.assert_converges_on(until_led(stage, None, ALL_TIMEOUTS).await.unwrap()).await;
@@ -184,8 +208,7 @@ fn a_lone_survivor_never_becomes_coordinator() {
     Scenario::run(2, async |scenario| {
         let Scenario { stage, first, leader, followers: [survivor, other], .. } = scenario;
         [leader, other].into_iter().for_each(|index| stage.kill(*index));
-        scenario.assert_stable(&[], ALL_TIMEOUTS).await;
-        assert_eq!(knows(stage, *survivor), None);
+        scenario.assert_no_coordinator(&[*survivor]).await;
         stage.start(*leader).await;
         until_led(stage, Some(*first), ALL_TIMEOUTS).await.unwrap();
     });

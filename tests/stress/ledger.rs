@@ -11,7 +11,7 @@ use testkit::{PATIENT, TestCluster, write};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_finds_log_and_snapshot() {
     let _shared = testkit::MACHINE.read().await;
-    let mut cluster = TestCluster::single("").await;
+    let mut cluster = TestCluster::single("[log]\nsnapshot_entries = 4\n").await;
     let users = library(&cluster, &[1]);
     // Many writes run at once, so that they share entries and syncs.
     let writers = (0..64u64).map(|writer| {
@@ -33,6 +33,8 @@ async fn a_restart_finds_log_and_snapshot() {
     });
     futures::future::join_all(writers).await;
     let before = users.state_hashes().await[0].1.clone().unwrap();
+    let snapshot = cluster.directory().join("data/node-1/raft/snapshot/snapshot");
+    testkit::wait_for("a snapshot is written", async || snapshot.exists().then_some(())).await;
     cluster.kill(1);
     cluster.spawn(1);
     let settled = cluster.settled().await;

@@ -1,6 +1,6 @@
 //! Browsers, network namespaces and long runs. Run with `cargo test --test stress`; plain `cargo test` skips this suite.
 //!
-//! Needs Chromium, chromedriver, iproute2, and root or user namespaces. A missing tool fails the tests. Each test must hold
+//! Needs Chromium, chromedriver, iproute2, util-linux, and root or user namespaces. A missing tool fails the tests. Each test must hold
 //! [`testkit::MACHINE`].
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
@@ -17,5 +17,6 @@ mod membership;
 mod namespaces;
 mod peers;
 mod runner;
+mod shell;
 mod standby;
 mod upgrades;

@@ -217,6 +217,10 @@ pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
             tokio::spawn(caller.calls(each))
         })
         .collect();
+    // However short the history is, it includes a leader kill.
+    nemesis.rest().await;
+    let leader = cluster.settled().await.node.0;
+    nemesis.kill(&mut cluster, &[leader]).await;
     while !callers.iter().all(|caller| caller.is_finished()) {
         nemesis.rest().await;
         nemesis.strike(&mut cluster).await;

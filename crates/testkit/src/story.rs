@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::{PATIENT, TestCluster, picture};
 
-/// A cluster, and a directory with the keys and pictures of the people in the story.
+/// A cluster, and a directory with the users' keys and images.
 pub struct Story {
     pub cluster: TestCluster,
     directory: tempfile::TempDir,

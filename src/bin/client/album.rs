@@ -301,9 +301,11 @@ impl Changing {
         let Album { pictures, links, .. } = &mut self.album;
         pictures.retain(|image| !kept.iter().any(|kept| kept.image == *image));
         links.values_mut().for_each(|link| link.pictures.retain(|image| pictures.contains(image)));
+        // Saved first, so that the next edit completes the removal if this one is interrupted.
+        self.keep()?;
         self.prune_links().await?;
         eprintln!("{name} is not in {} any more", self.album.name);
-        self.keep()
+        Ok(())
     }
 
     /// Removes every image that is not in the album from the album's share links.
@@ -313,7 +315,7 @@ impl Changing {
             return Ok(());
         }
         // A link has its own copy of each image, with the same original and, except for the extension, the same name.
-        let stem = |name: &str| PathBuf::from(file_name(name)).with_extension("");
+        let stem = |name: &str| Path::new(&file_name(name)).file_stem().unwrap_or_default().to_owned();
         let mut sources = BTreeSet::new();
         for kept in self.kept()? {
             sources.insert((stem(&kept.name), self.original_hash(&kept).await?));

@@ -144,7 +144,7 @@ fn with_palette(picture: &DynamicImage) -> Vec<u8> {
 #[test]
 fn a_copy_whose_pixels_were_changed_is_recognised_by_its_banner() {
     use image::imageops::FilterType::{Lanczos3, Nearest, Triangle};
-    // Sealed pictures of 512 and 720 pixels' width, with little and with much payload below the banner. `cover::recognise` tests wider ones.
+    // Encrypted images 512 and 720 pixels wide, with a small and a large payload. `cover::recognise` tests wider ones.
     for bytes in [100, 700_000] {
         let original = [rgb_png(3, 3, 1), noise(bytes, 4)].concat();
         let picture = decoded(&sealed(&original, SealForm::Stored));

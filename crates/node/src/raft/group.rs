@@ -282,12 +282,14 @@ impl<R: AsyncRuntime> Group<R> {
 
     /// Campaigns with a pre-vote. Without it a node that cannot win would depose a healthy leader by its higher term.
     ///
-    /// Does nothing while this node's own vote requests may still be answered. Voters grant a pre-vote at once but must sync a vote, so on a
+    /// Does nothing while this node's own vote requests may still be answered. Voters grant a pre-vote immediately but must sync a vote, so on a
     /// slow disk each repeated pre-vote would start a new term and discard the votes for the previous one.
     async fn ask_for_votes(&self) -> Result<(), CampaignError> {
-        let awaits_votes = self.raft.with_raft_state(|state| {
+        // openraft gives a vote request three quarters of the shortest election timeout.
+        let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
+        let awaits_votes = self.raft.with_raft_state(move |state| {
             state.server_state == ServerState::Candidate
-                && state.vote_last_modified().is_some_and(|voted| voted.elapsed() < ANSWER_WAIT)
+                && state.vote_last_modified().is_some_and(|voted| voted.elapsed() < vote_timeout)
         });
         if within::<R, _>(awaits_votes).await?.map_err(|fatal| self.stopped(&fatal))? {
             return Ok(());

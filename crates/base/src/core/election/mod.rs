@@ -58,7 +58,8 @@
 //!   campaigns by the transfer path, on which voters grant their votes at once, as they do when a leader hands over. Otherwise it campaigns
 //!   by pre-vote, which voters grant only when the lease has run out. Every wait on Raft ends after 100 ms. If the nominee is lost, or has
 //!   not won within a second, the next in rank is nominated. With a pre-vote that second begins after the lease. A nominee repeats its
-//!   pre-vote after each back-off, except while its vote requests may still be answered (`raft/group.rs`).
+//!   pre-vote after each back-off, except while its vote requests may still be answered (`raft/group.rs`). A split vote is
+//!   therefore retried after 600 ms by default.
 //! - **E4, hand-over of a live coordinator.** The lead moves to a node that has been better for long, and moves at once if the coordinator
 //!   must not lead any longer. Conditions below.
 //! - **E5, eligibility.** A Failed node takes part in nothing. A Recovering one votes and appends, gets no jobs, and is nominated only if

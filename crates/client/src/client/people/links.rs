@@ -101,7 +101,7 @@ impl SentCopy {
         let smaller = if keeps_original { None } else { image::smaller(&original, limits)? };
         Ok(match smaller {
             Some(copy) => {
-                let name = Path::new(&name).with_extension("jpg").to_string_lossy().into_owned();
+                let name = format!("{}.jpg", Path::new(&name).file_stem().unwrap_or_default().display());
                 SentCopy { name, bytes: copy.into(), original: hash, is_smaller: true }
             }
             None => SentCopy { name, bytes: original, original: hash, is_smaller: false },
