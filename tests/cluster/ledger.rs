@@ -231,26 +231,6 @@ async fn a_key_expires_although_nobody_writes() {
     .await;
 }
 
-/// Of ten times the writes that may wait, the surplus is refused at once, with its own error code. The writes that were taken are answered.
-#[tokio::test(flavor = "multi_thread")]
-async fn too_many_writes_are_refused_at_once() {
-    let cluster = TestCluster::single("").await;
-    let url = format!("{}{}/load", cluster.url(1), route::KV);
-    let http = reqwest::Client::builder().timeout(Duration::from_secs(20)).build().unwrap();
-    // Each caller reads its refusal at once, because the node soon closes the connection.
-    let writes = (0..400).map(async |_| {
-        let response = http.put(&url).body(vec![7; 1 << 19]).send().await.unwrap();
-        let is_done = response.status().as_u16() == 200;
-        if !is_done {
-            let problem = problem(response).await;
-            assert_eq!(problem.code, ProblemCode::Overloaded, "{problem:?}");
-            assert!(problem.retry_after_ms.is_some(), "{problem:?}");
-        }
-        is_done
-    });
-    assert!(futures::future::join_all(writes).await.contains(&true), "what was taken is answered");
-}
-
 /// Each write over the limit of waiting writes is refused with its own error code and the time to wait. Acknowledged writes are there, and
 /// refused ones are not.
 #[tokio::test(flavor = "multi_thread")]

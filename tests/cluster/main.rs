@@ -1,13 +1,9 @@
-//! Real processes under real faults: kills, pauses, partitions, disk errors and membership changes.
+//! Real processes under real faults: kills, pauses, simulated failures, link faults and membership changes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
-mod backup;
-mod clocks;
 mod demo_report;
-mod disk_faults;
 mod kept;
-mod leadership;
 mod ledger;
 mod lessons;
 mod linearizability;
@@ -21,4 +17,3 @@ mod raft;
 mod rights;
 mod runner;
 mod standby;
-mod waiting;

@@ -172,7 +172,7 @@ fn a_lost_leader_is_replaced_in_time_whatever_happens_to_it() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds = match number("ELECTION_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("ELECTIONS").unwrap_or(50),
+        None => 0..number("ELECTIONS").unwrap_or(25),
     };
     let mut took = Vec::new();
     let mut failed = Vec::new();

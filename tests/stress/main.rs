@@ -1,4 +1,4 @@
-//! Browsers, network namespaces and long runs. Run with `cargo test --test stress`; plain `cargo test` skips this suite.
+//! Browsers, network namespaces, and fault scenarios that take long. Run with `cargo test --test stress`; plain `cargo test` skips this suite.
 //!
 //! Needs Chromium, chromedriver, iproute2, util-linux, and root or user namespaces. A missing tool fails the tests. Each test must hold
 //! [`testkit::MACHINE`].
@@ -6,11 +6,15 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
 mod alone;
+mod backup;
 mod browser;
+mod clocks;
 mod demo_report;
+mod disk_faults;
 mod disk_use;
 mod home;
 mod kills;
+mod leadership;
 mod ledger;
 mod lessons;
 mod membership;
@@ -20,3 +24,4 @@ mod runner;
 mod shell;
 mod standby;
 mod upgrades;
+mod waiting;

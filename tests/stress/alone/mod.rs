@@ -2,3 +2,4 @@
 
 mod late_links;
 mod linearizability;
+mod overload;

@@ -28,6 +28,7 @@ fn refused(cluster: &TestCluster, arguments: &str, code: i32, words: &str) {
 /// The promise: if only the backup and the cluster's keys are left, everything is as it was when the backup was made.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_comes_back_from_its_backup() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(3, PATIENT).await;
     let here = cluster.directory();
     let (alice, bob) = (Person::register(&cluster, "alice", 1).await, Person::register(&cluster, "bob", 2).await);
@@ -111,6 +112,7 @@ async fn a_cluster_comes_back_from_its_backup() {
 /// confirmation.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_goes_on_from_the_disk_that_is_left() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(3, PATIENT).await;
     let alice = Person::register(&cluster, "alice", 1).await;
     let sealed = alice.seal(&cluster.url(1), &picture(1), "").await.unwrap();

@@ -9,6 +9,7 @@ use testkit::{TestCluster, wait_for};
 /// Scripts start the nodes and register a user at once. If a node was forgotten, the client names it.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_comes_before_the_cluster_has_begun_is_told_what_it_waits_for() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::configure(3, "");
     cluster.spawn(1);
     cluster.spawn(2);
@@ -39,6 +40,7 @@ async fn who_comes_before_the_cluster_has_begun_is_told_what_it_waits_for() {
 /// run.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_election_is_waited_for_and_a_lost_majority_is_not() {
+    let _shared = testkit::MACHINE.read().await;
     let slow = "[election]\nstrategy = \"raft\"\nraft_heartbeat_ms = 500\nraft_election_min_ms = 3000\nraft_election_max_ms = 6000\n";
     let mut cluster = TestCluster::start(3, slow).await;
     let leader = cluster.settled().await.node.0;
@@ -63,6 +65,7 @@ async fn a_long_election_is_waited_for_and_a_lost_majority_is_not() {
 /// a second one.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_signals_within_a_moment_are_one() {
+    let _shared = testkit::MACHINE.read().await;
     const LONG: &str = "[jobs]\nsimulated_delay_ms = 4000\n";
     for (pause, is_finished) in [(Duration::from_millis(5), true), (Duration::from_millis(700), false)] {
         let mut cluster = TestCluster::start(1, LONG).await;

@@ -45,6 +45,7 @@ fn hand_over_times(log: &str) -> Vec<f64> {
 /// After a restart of all nodes the last leader may lead again, with the first vote that it asks for.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_led_last_leads_again_after_a_restart_of_all() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(3, "[election]\nprefer = [1]\n").await;
     let mut term = cluster.settled().await.term.0;
     for _ in 0..3 {
@@ -62,6 +63,7 @@ async fn who_led_last_leads_again_after_a_restart_of_all() {
 /// A planned stop needs no election after a silence: the coordinator hands over first, and the record of the election says so.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_that_is_told_to_stop_hands_over_first() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(3, PATIENT).await;
     let mut first = cluster.settled().await;
     cluster.stop(first.node.0).await;
@@ -132,6 +134,7 @@ async fn write_until_it_is_gone(url: String, writer: u64, acknowledged: Arc<Atom
 /// done without an answer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_coordinator_answers_every_write_that_it_has_taken() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(3, PATIENT).await;
     for round in 0..testkit::from_environment("ROUNDS", 2) {
         let before = cluster.settled().await;
@@ -174,6 +177,7 @@ async fn a_stopping_coordinator_answers_every_write_that_it_has_taken() {
 /// A node stops soon, even if no voter is ready to take over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_nobody_to_hand_over_to_just_stops() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(1, "").await;
     cluster.stop(1).await;
     let mut cluster = TestCluster::start(3, "").await;
@@ -189,6 +193,7 @@ async fn a_node_with_nobody_to_hand_over_to_just_stops() {
 /// A stopping node takes no new jobs and says so. It finishes those that it has.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_takes_no_new_jobs_and_finishes_those_it_has() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster =
         TestCluster::start(3, &format!("{PATIENT}[jobs]\nworkers = 1\nsimulated_delay_ms = 4000\n")).await;
     let id = cluster.settled().await.node.0;
@@ -215,6 +220,7 @@ async fn a_stopping_node_takes_no_new_jobs_and_finishes_those_it_has() {
 /// All nodes are restarted one by one under load: no request is lost, and each hand-over is short.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_under_load_loses_no_request() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::start(3, PATIENT).await;
     let first = cluster.settled().await;
     let addresses: Vec<NodeAddress> = (1..=3).map(|id| cluster.url(id).parse().unwrap()).collect();
@@ -272,6 +278,7 @@ async fn a_rolling_restart_under_load_loses_no_request() {
 /// The first available node in the preferred order leads. After an absence it gets the lead back when it has been there for the hold time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_preferred_node_leads_and_gets_the_lead_back() {
+    let _shared = testkit::MACHINE.read().await;
     let numbers = format!("{PATIENT}prefer = [2, 3, 1]\nhand_over_hold_s = 1.0\nhand_over_cooldown_s = 1.0\n");
     let mut cluster = TestCluster::start(3, &numbers).await;
     let first = cluster.settled().await;
@@ -290,6 +297,7 @@ async fn a_preferred_node_leads_and_gets_the_lead_back() {
 /// lead.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_that_is_much_more_loaded_hands_over() {
+    let _shared = testkit::MACHINE.read().await;
     let jobs = "[jobs]\nworkers = 1\nsimulated_delay_ms = 60000\n";
     let numbers = format!("{PATIENT}hand_over_hold_s = 1.0\nhand_over_cooldown_s = 1.0\n{jobs}");
     let cluster = TestCluster::start(3, &numbers).await;

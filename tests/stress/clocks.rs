@@ -53,6 +53,7 @@ async fn all_is_well(cluster: &TestCluster, alice: &Person, bob: &Person, sealed
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_wrong_clock_changes_no_right_and_is_named() {
+    let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::configure(3, "");
     (1..=3).for_each(|node| spawn(&mut cluster, node));
     let wrong = cluster.settled().await.node.0;

@@ -95,17 +95,20 @@ async fn survive(error: Errno, words: &[&str]) {
 /// Invariant 10: a single failed sync ends the node. The next sync would succeed, but what the first one lost would never be written.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_failed_sync_ends_the_node_and_is_not_tried_again() {
+    let _shared = testkit::MACHINE.read().await;
     survive(Errno::IO, &["os error 5"]).await;
 }
 
 /// A full disk takes only a part of the last write and ends the node, which starts again when there is space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_ends_the_node_until_there_is_space() {
+    let _shared = testkit::MACHINE.read().await;
     survive(Errno::NOSPC, &["No space left on device"]).await;
 }
 
 /// A disk that has become read-only, as ext4 makes it after a fault, ends the node, too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_became_read_only_ends_the_node() {
+    let _shared = testkit::MACHINE.read().await;
     survive(Errno::ROFS, &["Read-only file system"]).await;
 }
