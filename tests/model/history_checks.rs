@@ -280,7 +280,7 @@ fn a_write_of_unknown_outcome_is_done_once_or_not() {
 /// check finds that order or an equivalent one, and does not accept one write more than the callers asked for.
 #[test]
 fn many_writes_of_unknown_outcome_at_once_are_placed() {
-    for seed in 0..testkit::from_environment("SEEDS", 3) {
+    for seed in 0..testkit::from_environment("HISTORY_SEEDS", 3) {
         let (calls, more) = given_up_at_once(seed);
         by_index::check(&calls).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         let why = by_index::check(&more).expect_err("a write that nobody asked for");
