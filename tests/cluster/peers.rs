@@ -157,6 +157,31 @@ async fn a_fetch_goes_on_where_it_was_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_fetch_of_a_stored_copy_resumes() {
+    let story = Story::begin(&["alice", "bob"]).await;
+    let mut large = story.read("photo.png");
+    large.resize(2 << 20, 0);
+    fs::write(story.path("large.png"), large).unwrap();
+    story.done("share @large.png --to bob=1 --user alice").await;
+    let bob = person(&story, "bob").await;
+    let offered = Offered::of(&bob.letter(1).await.unwrap(), bob.identity.user()).unwrap();
+    let (connections, directory) = (Connections::default(), story.path("bob"));
+    fs::create_dir(&directory).unwrap();
+
+    let stop_halfway = |have| if have < offered.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    let stopped = fetch(&bob, &connections, &offered, &directory, &stop_halfway).await.unwrap_err();
+    let PeerError::Stopped { have } = stopped else { panic!("{stopped}") };
+    assert!(have < offered.bytes, "the transfer was complete before it was stopped");
+
+    let require_resumed = |progress| {
+        assert!(progress > have, "restarted at {progress} bytes, with {have} bytes on disk");
+        ControlFlow::Continue(())
+    };
+    let file = fetch(&bob, &connections, &offered, &directory, &require_resumed).await.unwrap();
+    assert!(fs::read(file).unwrap() == story.read("locked_large.png"), "the fetched file differs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_present_keys_count_between_peers() {
     let story = Story::begin(&["alice", "bob", "carol"]).await;
     story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
