@@ -33,7 +33,8 @@ async fn shows_soon(browser: &Browser, css: &str, text: &str) {
 async fn the_next_leader_is_named_and_why_it_won_and_all_nodes_may_go_and_come_back() {
     let _shared = testkit::MACHINE.read().await;
     let browser = Browser::start().await;
-    let mut cluster = TestCluster::start(3, PATIENT).await;
+    // A slow start must not trip the dead-man switch: Raft's own timer would then race the Bully election that the page should show.
+    let mut cluster = TestCluster::start(3, &format!("{PATIENT}dead_man_ms = 20000\n")).await;
     let first = cluster.settled().await;
     let page = serve_dashboard(&cluster, "").await;
     browser.goto(&page.address).await.unwrap();
