@@ -6,7 +6,8 @@ use testkit::demo::{Place, told};
 /// terminal.
 #[test]
 fn every_promise_is_kept() {
-    let _shared = testkit::MACHINE.blocking_read();
+    // The lessons use the default timeouts, which other clusters on the same machine can make a node miss.
+    let _exclusive = testkit::MACHINE.blocking_write();
     let place = Place::new();
     let output = place.program(&["lesson", "all"]).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", told(&output));
