@@ -11,19 +11,18 @@ mod support;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::{Bytes, BytesMut};
-use image_cloud::demo::pictures::{self, Picture};
-use image_cloud::demo::plan::Plan;
-use image_cloud::demo::plan::WorkMix;
-use image_cloud::image::{ClusterId, ClusterKey, DataKey, ImageNonce, Limits, Scratch, SealKeys, SealOptions, seal};
-use image_cloud::time::now;
+use image_cloud_base::time::now;
+use image_cloud_demo::images::{self, Picture};
+use image_cloud_demo::request_plan::{Plan, WorkMix};
+use image_cloud_image::{ClusterId, ClusterKey, DataKey, ImageNonce, Limits, Scratch, SealKeys, SealOptions, seal};
+
 use support::{argument, helped, machine, quantile, verdict};
 
 const HELP: &str = "\
@@ -43,7 +42,7 @@ fn main() {
     }
     let (rounds, clients, requests) = (argument("--rounds", 3), argument("--clients", 50), argument("--requests", 200));
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let pictures = pictures::make(SEED).unwrap();
+    let pictures = images::make(SEED).unwrap();
     let plan = Plan {
         seed: SEED,
         run_id: String::new(),

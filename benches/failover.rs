@@ -22,16 +22,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud::client::{ClientSettings, Cluster, Job, NodeAddress, Work};
-use image_cloud::demo::pictures;
-use image_cloud::id::{NodeId, RequestId};
-use image_cloud::protocol::event::EventKind;
-use image_cloud::protocol::job::{SealForm, route};
-use image_cloud::protocol::status::{Leadership, NodeStatus};
-use image_cloud::time::{Moment, now, unix_millis};
+use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::job::{SealForm, route};
+use image_cloud_base::protocol::status::{Leadership, NodeStatus};
+use image_cloud_base::time::{Moment, now, unix_millis};
+use image_cloud_client::{ClientSettings, Cluster, Job, NodeAddress, Work};
+use image_cloud_demo::images;
 use rustix::process::Signal;
-use support::{argument, helped, machine, quantile, verdict};
 use testkit::{TestCluster, wait_for};
+
+use support::{argument, helped, machine, quantile, verdict};
 
 const HELP: &str = "\
 How long a cluster under full load is without a coordinator: no failure, kill -9, SIGSTOP.
@@ -90,7 +91,7 @@ impl Load {
     async fn start(cluster: &TestCluster) -> Load {
         let nodes = (1..=NODES).map(|id| NodeAddress { node: Some(NodeId(id)), url: cluster.url(id) }).collect();
         let client = Cluster::new(ClientSettings::new(nodes, 1)).unwrap();
-        let pictures: Arc<[_]> = pictures::make(1).unwrap().into();
+        let pictures: Arc<[_]> = images::make(1).unwrap().into();
         let (answered, failed) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let waits = Arc::<Mutex<Vec<f64>>>::default();
         let mut clients = tokio::task::JoinSet::new();

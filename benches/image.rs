@@ -13,10 +13,10 @@ use std::io::Cursor;
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use image::imageops::{FilterType, resize};
 use image::{DynamicImage, ImageFormat, Rgb, RgbImage};
-use image_cloud::image::lsb::extract_bits;
-use image_cloud::image::*;
-use image_cloud::protocol::job::{Label, SealForm};
-use image_cloud::time::now;
+use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_base::time::now;
+use image_cloud_image::lsb::extract_bits;
+use image_cloud_image::*;
 
 const HELP: &str = "\
 Speed of the image code beside the obvious program, on one thread.

@@ -22,16 +22,17 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use image_cloud::config::LimitNumbers;
-use image_cloud::protocol::job::route;
-use image_cloud::protocol::kv::{Listed, route as kv};
-use image_cloud::time::{Moment, now};
+use image_cloud_base::config::LimitNumbers;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::kv::{Listed, route as kv};
+use image_cloud_base::time::{Moment, now};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use support::{argument, helped, machine, memory_mib, quantile, verdict};
 use testkit::{TestCluster, picture, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::LocalSet;
+
+use support::{argument, helped, machine, memory_mib, quantile, verdict};
 
 const HELP: &str = "\
 Overload: ten times as many requests in flight as may wait, open model.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud::id::{ClusterId, RequestId};
-use image_cloud::identity::{Authorization, SignedRequest, UserSecret};
-use image_cloud::image::{self, ClusterKey, DataKey, Header, ImageError, KeyRing, Limits, PublicPart, Scratch, Wrap};
-use image_cloud::protocol::codec;
-use image_cloud::protocol::frame::NodeFrame;
-use image_cloud::protocol::job::{Label, SealForm};
+use image_cloud_base::id::{ClusterId, RequestId};
+use image_cloud_base::identity::{Authorization, SignedRequest, UserSecret};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::frame::NodeFrame;
+use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_image::{ClusterKey, DataKey, Header, ImageError, KeyRing, Limits, PublicPart, Scratch, Wrap};
 
 /// The cluster key of everything in the corpus.
 pub fn cluster_key() -> ClusterKey {
@@ -69,15 +69,15 @@ fn round_trip(wrap: &Wrap, public: &PublicPart, limits: &Limits) {
 /// A file that says that it is a sealed picture: everything that looks for a seal in it.
 pub fn image(data: &[u8]) {
     let limits = limits();
-    let found = image::header_of(data, &limits);
-    let inspected = image::inspect(data, &limits);
+    let found = image_cloud_image::header_of(data, &limits);
+    let inspected = image_cloud_image::inspect(data, &limits);
     assert_eq!(found.as_ref().map(|header| header.public), inspected.as_ref().map(|inspection| inspection.public));
-    if let Ok(opened) = image::unseal_under(data, &ring(), &limits) {
+    if let Ok(opened) = image_cloud_image::unseal_under(data, &ring(), &limits) {
         let header = found.expect("what opens has a header");
         assert_eq!(opened.original.len() as u64, header.public.payload_bytes);
         assert!(!opened.name.contains(['/', '\\']));
     }
-    if let Ok(original) = image::unseal_with(data, &data_key(), &limits) {
+    if let Ok(original) = image_cloud_image::unseal_with(data, &data_key(), &limits) {
         assert!(original.len() as u64 <= limits.original_bytes);
     }
 }
@@ -85,13 +85,13 @@ pub fn image(data: &[u8]) {
 /// A picture: a label is looked for; one that is put in comes out again.
 pub fn label(data: &[u8]) {
     let limits = limits();
-    let _ = image::read_label(data, &limits);
-    let room = image::capacity(data, &limits);
+    let _ = image_cloud_image::read_label(data, &limits);
+    let room = image_cloud_image::capacity(data, &limits);
     let label = Label { usernames: vec!["bob".to_owned()], quota: 5 };
     for form in [SealForm::Compact, SealForm::Stored] {
-        match image::label(data, &label, &limits, form, &mut Scratch::new(0)) {
+        match image_cloud_image::label(data, &label, &limits, form, &mut Scratch::new(0)) {
             Ok(labelled) => {
-                assert_eq!(image::read_label(&labelled, &limits).as_ref(), Ok(&label), "{form:?}");
+                assert_eq!(image_cloud_image::read_label(&labelled, &limits).as_ref(), Ok(&label), "{form:?}");
                 assert!(room.is_ok());
             }
             Err(error) => assert!(!error.to_string().is_empty()),

@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud::client::{ClientSettings, Cluster};
-use image_cloud::id::RequestId;
-use image_cloud::protocol::kv::{Batch, BatchOperation, OPERATIONS_LIMIT, route};
-use image_cloud::time::now;
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, OPERATIONS_LIMIT, route};
+use image_cloud_base::time::now;
+use image_cloud_client::{ClientSettings, Cluster};
+use testkit::wait_for;
 use tokio::task::LocalSet;
 
-use crate::leaders::{self, Change};
+use crate::leader_change::{self, Change};
 use crate::load::{Load, Operation, VALUE_BYTES};
 use crate::servers::{Servers, System};
 use crate::session::CLIENTS_A_CONNECTION;
 use crate::support::{argument, machine};
-use testkit::wait_for;
 
 /// Batches that are under way at a time.
 const AT_ONCE: usize = 8;
@@ -51,7 +51,7 @@ pub fn run(system: &System) {
             wait_for("the node reads", async || reqwest::get(&url).await.ok().filter(|it| it.status().is_success()))
                 .await;
             let start = now().since(begun);
-            let gap = leaders::gap_ms(&*leaders::observed(cluster, Change::Kill, 1).await);
+            let gap = leader_change::gap_ms(&*leader_change::observed(cluster, Change::Kill, 1).await);
             println!(
                 "{keys:>8} {memory:>12.0} {a_key:>13.0} {:>8.0}, {:>3.0} ms {backup:>7.2} s {:>13.2} s {gap:>21.0} ms",
                 load.per_second,

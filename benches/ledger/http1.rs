@@ -6,19 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use image_cloud::id::RequestId;
-use image_cloud::protocol::kv::{
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{
     BatchOperation, Bulk, BulkAnswer, BulkAnswers, BulkRequest, Item, OPERATIONS_LIMIT, route,
 };
-use image_cloud::protocol::ledger::KvResult;
-use image_cloud::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use parking_lot::Mutex;
+use testkit::users::Asked;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
-
-use testkit::people::Asked;
 
 /// Pause before a request is repeated, under the same id, after a 503: no leader was confirmed at that moment.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -1,21 +1,20 @@
 //! Clients that send requests without a pause, and the figures that they measure.
 
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures::future::join_all;
-use image_cloud::id::{ClusterId, ImageId};
-use image_cloud::identity::{self, SealedFor, UserSecret};
-use image_cloud::protocol::rights::{ImageAction, MOST_VIEWS};
-use image_cloud::time::now;
+use image_cloud_base::id::{ClusterId, ImageId};
+use image_cloud_base::identity::{self, SealedFor, UserSecret};
+use image_cloud_base::protocol::rights::{ImageAction, MOST_VIEWS};
+use image_cloud_base::time::now;
+use testkit::users::{Person, fresh_id, header_of, rights_request};
+use testkit::{TestCluster, picture, wait_for};
 
 use crate::http1;
 use crate::servers::{Servers, own_cpu_seconds};
 use crate::session::{self, Session};
 use crate::support::quantile;
-use testkit::people::{Person, fresh_id, header_of, rights_request};
-use testkit::{TestCluster, picture, wait_for};
 
 /// Size of a value, unless a row says otherwise.
 pub const VALUE_BYTES: usize = 256;

@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud::id::{NodeId, RequestId};
-use image_cloud::protocol::kv::route;
-use image_cloud::protocol::ledger::{KvOperation, Stamp, Write};
-use image_cloud::protocol::user::Date;
-use image_cloud::raft::{Command, RaftNode, RaftSettings};
-use image_cloud::time;
-use image_cloud::upkeep::data_dir::DataDir;
+use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::kv::route;
+use image_cloud_base::protocol::ledger::{KvOperation, Stamp, Write};
+use image_cloud_base::protocol::user::Date;
+use image_cloud_base::time;
+use image_cloud_node::admin::data_dir::DataDir;
+use image_cloud_node::raft::{Command, RaftNode, RaftSettings};
+use testkit::single_raft::{Nobody, nowhere};
+use testkit::{TestCluster, wait_for};
 
 use crate::load::VALUE_BYTES;
 use crate::support::{machine, verdict};
-use testkit::single_raft::{Nobody, nowhere};
-use testkit::{TestCluster, wait_for};
 
 const ENTRIES: u64 = 100_000;
 const ROUNDS: usize = 5;

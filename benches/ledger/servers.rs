@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use testkit::{TestCluster, wait_for};
 use tokio::time::timeout;
 
 use crate::support::{cpu_seconds, memory_mib};
 use crate::{grpc, nats};
-use testkit::{TestCluster, wait_for};
 
 /// The name of the build of ours that another one is compared with.
 pub const OTHER_BUILD: &str = "other";

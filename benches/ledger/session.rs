@@ -3,12 +3,12 @@
 use std::io;
 
 use bytes::Bytes;
-use image_cloud::protocol::sharing::route;
+use image_cloud_base::protocol::sharing::route;
+use testkit::users::{Person, fresh_id};
 
 use crate::grpc::{self, Current};
 use crate::servers::Servers;
 use crate::{http1, nats};
-use testkit::people::{Person, fresh_id};
 
 const COUNTER: &str = "counter";
 
@@ -47,7 +47,7 @@ pub async fn connect(servers: &Servers, clients: usize, on_one: usize) -> io::Re
         let store = match servers {
             Servers::Ours { .. } => {
                 // The time keeps the request ids apart from those of earlier rows.
-                let id = image_cloud::time::unix_millis() << 16 | connection as u64;
+                let id = image_cloud_base::time::unix_millis() << 16 | connection as u64;
                 let channel = http1::Channel::open(&address, id).await?;
                 sessions.extend(sharing.map(|_| Session::Ours(channel.clone())));
                 continue;

@@ -1,5 +1,5 @@
 //! `demo`: starts a cluster, sends it image jobs while nodes fail, checks every answer and reports.
 
 fn main() -> std::process::ExitCode {
-    image_cloud::demo::run::main()
+    image_cloud_demo::run::main()
 }

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use testkit::Story;
-use testkit::picture;
+use testkit::{Story, picture};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_album_is_shared_as_a_whole_and_taken_back_as_a_whole() {

@@ -1,7 +1,7 @@
 //! `GET /api/v1/events` serves every released client.
 
-use image_cloud::config::secrets::{cluster_of_authority, read_certificates};
-use image_cloud::protocol::job::route;
+use image_cloud_base::config::secrets::{cluster_of_authority, read_certificates};
+use image_cloud_base::protocol::job::route;
 use testkit::TestCluster;
 
 /// Client 0.1.0 discards the whole event list if it contains an unknown kind.

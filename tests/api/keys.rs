@@ -2,8 +2,8 @@
 
 use std::process::{Command, Output, Stdio};
 
-use image_cloud::image::{Limits, inspect};
-use image_cloud::protocol::job::route;
+use image_cloud_base::protocol::job::route;
+use image_cloud_image::{Limits, inspect};
 use testkit::{TestCluster, picture};
 
 fn run(program: &str, cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {

@@ -3,17 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
 mod albums;
+mod authentication;
 mod client;
+mod env;
 mod events;
-mod home;
+mod http_conformance;
+mod invalid_input;
+mod join;
 mod keys;
-mod links;
-mod nobody_in;
+mod observability;
 mod openapi;
-mod operators;
 mod privacy;
-mod refusals;
-mod secure;
+mod share_links;
 mod sharing;
-mod standards;
-mod variables;
+mod unauthorized;

@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use image_cloud::identity::UserSecret;
-use image_cloud::protocol::backup::route::BACKUP;
-use image_cloud::protocol::job::route as job;
-use image_cloud::protocol::kept::route::KEPT;
-use image_cloud::protocol::kv::route as kv;
-use image_cloud::protocol::letters::route::{JOINT, LETTERS};
-use image_cloud::protocol::links::route::LINKS;
-use image_cloud::protocol::membership::route as membership;
-use image_cloud::protocol::sharing::route as sharing;
+use image_cloud_base::identity::UserSecret;
+use image_cloud_base::protocol::backup::route::BACKUP;
+use image_cloud_base::protocol::blobs::route::KEPT;
+use image_cloud_base::protocol::inbox::route::{JOINT, LETTERS};
+use image_cloud_base::protocol::job::route as job;
+use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_base::protocol::membership::route as membership;
+use image_cloud_base::protocol::share_links::route::LINKS;
+use image_cloud_base::protocol::sharing::route as sharing;
 use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::redirect::Policy;
 use serde_json::{Value, json};
-use testkit::people::Person;
 use testkit::schema::fault;
+use testkit::users::Person;
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
 const JSON: &str = "application/json";
@@ -254,7 +254,7 @@ async fn users_and_rights(cluster: &TestCluster, here: &str, contract: &mut Cont
     let mallory = Person::register(cluster, "mallory", 3).await;
     let plain = |method: &str, path: &str| http.request(method.parse().unwrap(), format!("{here}{path}"));
     let signed = |person: &Person, method: &'static str, path: &str, body: Vec<u8>| {
-        let asked = person.ask(method, path, body, testkit::people::fresh_id());
+        let asked = person.ask(method, path, body, testkit::users::fresh_id());
         let request = plain(method, path).header("authorization", asked.authorization.to_string());
         request.header(job::REQUEST_ID, asked.id.to_string()).body(asked.body)
     };
@@ -278,7 +278,7 @@ async fn users_and_rights(cluster: &TestCluster, here: &str, contract: &mut Cont
     contract.check(sharing::INVITATIONS, for_dave, 409).await;
 
     let sealed = alice.seal(here, &picture(1), "&to=bob%3D1").await.unwrap();
-    let header = testkit::people::header_of(&sealed);
+    let header = testkit::users::header_of(&sealed);
     let base64 = |bytes: &[u8]| base64::Engine::encode(&base64::prelude::BASE64_STANDARD, bytes);
     let view = |header: &[u8]| json(json!({"header": base64(header), "action": "view"}));
     contract.check(sharing::RIGHTS, signed(&bob, "POST", sharing::RIGHTS, view(&header)), 200).await;

@@ -5,21 +5,19 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
+use testkit::web::{ServedPage, assert_routes_require_code, raw_status, spellings};
+use testkit::{Story, TestCluster, picture, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-
-use testkit::Story;
-use testkit::pages::{ServedPage, assert_routes_require_code, raw_status, spellings};
-use testkit::{TestCluster, picture, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_of_a_local_page_requires_the_access_code() {
     let story = Story::begin(&["alice"]).await;
     let gallery = story.cluster.client_command(&story.words("serve --user alice --page-port 0 --pictures @"));
     let gallery = ServedPage::start(gallery).await;
-    assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/pages/gallery/mod.rs")).await;
+    assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/web/gallery/mod.rs")).await;
     let dashboard = ServedPage::start(story.cluster.client_command("dashboard --control --port 0")).await;
-    assert_routes_require_code(&dashboard.address, include_str!("../../crates/client/src/pages/live/mod.rs")).await;
+    assert_routes_require_code(&dashboard.address, include_str!("../../crates/client/src/web/dashboard/mod.rs")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,7 +26,7 @@ async fn no_spelling_of_a_path_bypasses_a_nodes_authentication() {
     cluster.spawn_with(1, &["--insecure-http"]);
     wait_for("the node accepts writes", async || (cluster.client("set a b").await.0 == 0).then_some(())).await;
     let host = cluster.http_address(1).to_string();
-    let document: serde_json::Value = serde_json::from_str(&image_cloud::http::openapi_json()).unwrap();
+    let document: serde_json::Value = serde_json::from_str(&image_cloud_node::http::openapi_json()).unwrap();
     let public = ["/livez", "/readyz", "/api/v1/openapi.json", "/api/v1/cluster/identity"];
     for (path, operations) in
         document["paths"].as_object().unwrap().iter().filter(|(path, _)| !public.contains(&&***path))

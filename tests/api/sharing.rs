@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use image_cloud::id::{ImageId, RequestId};
-use image_cloud::image::{Limits, header_of};
-use image_cloud::time::now;
+use image_cloud_base::id::{ImageId, RequestId};
+use image_cloud_base::time::now;
+use image_cloud_image::{Limits, header_of};
 use rustix::process::Signal;
 use testkit::{DEADLINE, Story, TestCluster, picture};
 

@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::job::route as job_route;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkAnswer, BulkRequest, route, text_or_base64};
+use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_client::{ClientError, ClientSettings, Cluster, Consistency};
+use image_cloud_node::raft::group::ANSWER_LIMIT;
 use rustix::process::Signal;
-
-use image_cloud::client::{ClientError, ClientSettings, Cluster, Consistency};
-use image_cloud::id::RequestId;
-use image_cloud::protocol::job::route as job_route;
-use image_cloud::protocol::kv::{Batch, BatchOperation, BulkAnswer, BulkRequest, route, text_or_base64};
-use image_cloud::protocol::ledger::KvResult;
-use image_cloud::protocol::problem::{Problem, ProblemCode};
-use image_cloud::raft::group::ANSWER_LIMIT;
 use testkit::kv::{add, check, client, code, id, library, put};
 use testkit::{PATIENT, TestCluster, wait_for, write};
 
@@ -375,7 +374,7 @@ async fn a_full_store_refuses_to_grow_and_nothing_else() {
         users.write(RequestId(number.to_be_bytes()), &Batch { operations: vec![put] }).await
     };
     let is_full = |error: &ClientError| match error {
-        ClientError::Exchange { source: image_cloud::client::AttemptError::Refused(problem), .. } => {
+        ClientError::Exchange { source: image_cloud_client::AttemptError::Refused(problem), .. } => {
             problem.code == ProblemCode::StorageFull
         }
         _ => false,

@@ -1,6 +1,6 @@
 //! A short history under the nemesis. `tests/stress/alone/linearizability.rs` runs longer ones.
 
-use image_cloud::time::unix_millis;
+use image_cloud_base::time::unix_millis;
 use testkit::{from_environment, linearizability};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,6 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value;
-
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
 /// The rows of `client log -o json` whose text contains `part`.

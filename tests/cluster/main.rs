@@ -2,18 +2,18 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
+mod blobs;
 mod demo_report;
-mod kept;
 mod ledger;
 mod lessons;
 mod linearizability;
-mod links;
 mod log;
 mod membership;
+mod node_failures;
+mod p2p;
 mod partition;
-mod peers;
-mod processes;
 mod raft;
 mod rights;
 mod runner;
+mod share_links;
 mod standby;

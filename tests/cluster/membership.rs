@@ -1,11 +1,12 @@
 //! Nodes are added, removed and replaced while the cluster runs, with real processes under load. The comment of each test is the promise
 //! that it keeps.
 
-use image_cloud::protocol::job::route as job_route;
-use image_cloud::protocol::membership::route;
-use image_cloud::protocol::status::NodeState;
-use image_cloud::time;
 use std::time::Duration;
+
+use image_cloud_base::protocol::job::route as job_route;
+use image_cloud_base::protocol::membership::route;
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time;
 use testkit::membership::{copy, follower, has_stopped_as_removed, make, voters, waits};
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 

@@ -2,10 +2,10 @@
 //!
 //! Tests that assert long-term stability run in the simulator (`tests/model/stability.rs`).
 
-use image_cloud::protocol::event::{Event, EventKind};
-use image_cloud::protocol::job::route;
-use image_cloud::protocol::kv;
-use image_cloud::protocol::status::Leadership;
+use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::kv;
+use image_cloud_base::protocol::status::Leadership;
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
 /// Returns the coordinator and the two other nodes.

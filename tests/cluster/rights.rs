@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud::protocol::problem::ProblemCode;
-use image_cloud::protocol::rights::{AuditEntry, ImageAction, first_link};
-use image_cloud::protocol::sharing::{Look, RightsAnswer, route};
-use image_cloud::protocol::user::Date;
-use image_cloud::time::unix_millis;
-use testkit::people::{Person, fresh_id, header_of, image_id};
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, first_link};
+use image_cloud_base::protocol::sharing::{Look, RightsAnswer, route};
+use image_cloud_base::protocol::user::Date;
+use image_cloud_base::time::unix_millis;
+use testkit::users::{Person, fresh_id, header_of, image_id};
 use testkit::{PATIENT, TestCluster, from_environment, picture};
 
 /// Checks that every right adds up, and that each link of the audit chain follows from the one before it. Returns the actions.
@@ -149,7 +149,7 @@ async fn any_node_answers_a_view_while_the_leader_orders() {
     let header = header_of(&sealed);
     for node in 1..=3 {
         let id = fresh_id();
-        let body = testkit::people::rights_request(&header, ImageAction::View);
+        let body = testkit::users::rights_request(&header, ImageAction::View);
         let answer = testkit::wait_for("the node knows bob", async || {
             let asked = bob.ask_json(route::RIGHTS, &body, id);
             match bob.send::<RightsAnswer>(&cluster.url(node), &asked).await {
@@ -181,7 +181,7 @@ async fn readers_who_race_get_exactly_the_views_there_are() {
         let read = async |reader: usize| {
             let (mut urls, id) = (urls.clone(), fresh_id());
             urls.rotate_left(reader % 3);
-            let body = testkit::people::rights_request(&header, ImageAction::View);
+            let body = testkit::users::rights_request(&header, ImageAction::View);
             (id, bob.until_decided_at::<RightsAnswer>(&urls, route::RIGHTS, &body, id).await)
         };
         let kill = async {
@@ -226,7 +226,7 @@ async fn what_is_taken_away_parts_the_views_before_it_from_those_after_it() {
     for action in takes_away.into_iter().cycle().take(6) {
         let sealed = alice.seal(&cluster.url(1), &picture(1), "&to=bob%3D64").await.unwrap();
         let header = header_of(&sealed);
-        let body = testkit::people::rights_request(&header, ImageAction::View);
+        let body = testkit::users::rights_request(&header, ImageAction::View);
         let read = async |_| bob.until_decided::<RightsAnswer>(&cluster, route::RIGHTS, &body, fresh_id()).await;
         let taking = alice.act(&cluster, &header, action, fresh_id());
         let (decided, taken) = tokio::join!(join_all((0..32).map(read)), taking);
@@ -251,8 +251,8 @@ async fn views_that_are_granted_while_others_are_spent_are_all_there() {
     let sealed = alice.seal(&cluster.url(leader), &picture(1), "&to=bob%3D5").await.unwrap();
     let header = header_of(&sealed);
     let urls = cluster.urls();
-    let view = testkit::people::rights_request(&header, ImageAction::View);
-    let grant = testkit::people::rights_request(&header, ImageAction::Grant { user: bob.user, views: 1 });
+    let view = testkit::users::rights_request(&header, ImageAction::View);
+    let grant = testkit::users::rights_request(&header, ImageAction::Grant { user: bob.user, views: 1 });
     let read = async |_| bob.until_decided_at::<RightsAnswer>(&urls, route::RIGHTS, &view, fresh_id()).await;
     let add = async |_| alice.until_decided_at::<RightsAnswer>(&urls, route::RIGHTS, &grant, fresh_id()).await;
     let kill = async {
@@ -282,7 +282,7 @@ async fn an_expiry_parts_the_views_by_the_date_of_their_entries() {
     let end = Date(unix_millis() + 600);
     alice.act(&cluster, &header, ImageAction::Expire { at: Some(end) }, fresh_id()).await.unwrap();
     let urls = cluster.urls();
-    let body = testkit::people::rights_request(&header, ImageAction::View);
+    let body = testkit::users::rights_request(&header, ImageAction::View);
     let read_on = async |_| {
         let mut opened = BTreeSet::new();
         loop {
@@ -322,7 +322,7 @@ async fn a_view_that_outlives_its_leader_is_answered_by_the_next_one() {
         let others = (1..=3).filter(|node| *node != leader).map(|node| node.to_string()).collect::<Vec<_>>().join(",");
         let sealed = alice.seal(&cluster.url(leader), &picture(1), "&to=bob%3D2").await.unwrap();
         let (header, id) = (header_of(&sealed), fresh_id());
-        let body = testkit::people::rights_request(&header, ImageAction::View);
+        let body = testkit::users::rights_request(&header, ImageAction::View);
         cluster.done(&format!("slow {leader}/{others} --delay 80ms")).await;
         let url = cluster.url(leader);
         let asked = bob.ask_json(route::RIGHTS, &body, id);

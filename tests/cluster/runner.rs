@@ -1,13 +1,14 @@
 //! `cloud-node up` and the commands that go with it. Nodes are restarted when they die, stop when they are told to, and leave nothing
 //! behind.
 
-use image_cloud::runner::Processes;
-use image_cloud::time::now;
 use std::fs;
 use std::io::Read;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+use image_cloud_base::time::now;
+use image_cloud_client::runner::Processes;
 use testkit::runner::{Down, cloud_node, listens, meanwhile, told};
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -76,7 +77,7 @@ async fn nodes_that_were_started_elsewhere_stay_as_they_are() {
 #[test]
 fn who_does_not_stop_is_killed_after_the_limit() {
     let mut processes = Processes::default();
-    let node = image_cloud::id::NodeId(1);
+    let node = image_cloud_base::id::NodeId(1);
     let mut stubborn = Command::new("sh");
     stubborn.args(["-c", "trap '' TERM; echo; while :; do sleep 0.1; done"]).stdout(Stdio::piped());
     let started = processes.start(node, &mut stubborn).unwrap();

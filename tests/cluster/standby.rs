@@ -1,7 +1,6 @@
 //! Nodes that are shut down by command. They go on standby, and come back.
 
-use image_cloud::protocol::status::NodeState;
-
+use image_cloud_base::protocol::status::NodeState;
 use testkit::{PATIENT, TestCluster, wait_for};
 
 /// Two users each shut down a node at the same moment. Together they must not take the majority away.

@@ -7,17 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use image_cloud::protocol::codec;
-use image_cloud::protocol::status::Leadership;
-use image_cloud::raft::messages::{Response, Voted};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::status::Leadership;
+use image_cloud_node::raft::messages::{Response, Voted};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-
 use sim::disk::Honesty;
-use sim::stage::{Stage, now};
-use sim::world::{Content, Message, NODES, Post, World};
+use sim::node_cluster::{Stage, now};
+use sim::raft_cluster::{Content, Message, NODES, Post, World};
 
 /// How often the stage is looked at.
 const LOOK: Duration = Duration::from_millis(1);

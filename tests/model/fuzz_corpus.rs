@@ -7,18 +7,19 @@ use std::fs;
 use std::panic::catch_unwind;
 use std::path::PathBuf;
 
-use bodies::{cluster_key, data_key, limits};
-use image_cloud::id::{ClusterId, Incarnation, Load, LogPosition, MemberId, NodeId, RequestId};
-use image_cloud::identity::{SignedRequest, UserSecret};
-use image_cloud::image::*;
-use image_cloud::protocol::codec;
-use image_cloud::protocol::election::Heartbeat;
-use image_cloud::protocol::frame::{NodeFrame, Opaque};
-use image_cloud::protocol::job::{Label, SealForm};
-use image_cloud::protocol::status::NodeState;
-use image_cloud::protocol::user::{BodyHash, Date};
+use image_cloud_base::id::{ClusterId, Incarnation, Load, LogPosition, MemberId, NodeId, RequestId};
+use image_cloud_base::identity::{SignedRequest, UserSecret};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::election::Heartbeat;
+use image_cloud_base::protocol::frame::{NodeFrame, Opaque};
+use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::protocol::user::{BodyHash, Date};
+use image_cloud_image::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+
+use bodies::{cluster_key, data_key, limits};
 
 type Body = fn(&[u8]);
 
@@ -188,7 +189,7 @@ fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     }
 
     let label = Label { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
-    let labelled = image_cloud::image::label(&original, &label, &limits(), SealForm::Compact, &mut Scratch::new(0));
+    let labelled = image_cloud_image::label(&original, &label, &limits(), SealForm::Compact, &mut Scratch::new(0));
     all.push(("label", "labelled.png", labelled.unwrap()));
     let picture = image::DynamicImage::from(picture);
     all.push(("label", "grey.png", encoded(&picture.to_luma8().into(), image::ImageFormat::Png)));

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud::protocol::ledger::{Expectation, KvOperation, KvResult};
-use image_cloud::time;
+use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult};
+use image_cloud_base::time;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::history::model::Model;

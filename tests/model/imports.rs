@@ -1,69 +1,63 @@
-//! The promise: a module imports only lower layers, each framework is named in one place, and the cores stay pure.
+//! Checks the dependency rules of ARCHITECTURE.md: layers, no import cycles, confined frameworks and pure cores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// For each top-level module, the other ones that it may import.
-fn allowed() -> BTreeMap<&'static str, Vec<&'static str>> {
-    let bottom = vec!["id", "time"];
-    let with = |lower: &[&'static str], more: &[&'static str]| [lower, more].concat();
-    let pure = with(&bottom, &["protocol"]);
-    let middle = with(&pure, &["core", "image", "identity", "config", "scheduling", "signals"]);
-    let node = with(&middle, &["transport", "raft"]);
-    let with_node = with(&node, &["node"]);
-    let daemon = with(&with_node, &["http", "upkeep"]);
-    let client = middle.clone();
-    let runner = with(&client, &["client"]);
-    let peers = runner.clone();
-    let pages = with(&runner, &["runner", "peers"]);
-    let demo = with(&daemon, &["daemon", "client", "runner", "peers", "pages"]);
-    BTreeMap::from([
-        ("id", vec![]),
-        ("signals", vec!["time"]),
-        ("time", vec![]),
-        ("scheduling", vec![]),
-        ("protocol", bottom),
-        ("core", pure.clone()),
-        ("image", pure.clone()),
-        ("identity", pure.clone()),
-        ("config", pure),
-        ("raft", middle.clone()),
-        ("transport", middle.clone()),
-        ("node", node),
-        ("http", with_node.clone()),
-        ("upkeep", with_node),
-        ("daemon", daemon),
-        ("client", client),
-        ("runner", runner),
-        ("peers", peers),
-        ("pages", pages),
-        ("demo", demo),
-    ])
-}
-
-/// Crates and calls that only certain places may use, with these places.
-const ONLY_IN: &[(&str, &[&str])] = &[
-    ("openraft::", &["raft"]),
-    ("bincode::", &["protocol/codec.rs"]),
-    ("actix_web::", &["http", "peers", "pages"]),
-    ("actix_tls::", &["http", "peers"]),
-    ("actix::", &["node", "daemon", "demo", "http"]),
-    ("reqwest::", &["client/calls", "client/jobs", "peers"]),
-    ("rcgen::", &["config/secrets/authority.rs"]),
-    ("tokio_rustls::", &["transport/tls.rs"]),
-    ("indicatif::", &["demo"]),
-    ("hdrhistogram::", &["demo"]),
-    ("sysinfo::", &["node", "demo"]),
-    ("thread_priority::", &["scheduling.rs"]),
-    ("toml::", &["config", "demo", "upkeep/data_dir.rs"]),
-    ("png::", &["image"]),
-    ("rustls::crypto::hpke", &["identity"]),
-    ("Instant::now", &["time.rs"]),
-    ("SystemTime::now", &["time.rs"]),
+/// The source directory of each crate and binary that the rules cover.
+const SOURCE_ROOTS: &[(&str, &str)] = &[
+    ("base", "crates/base/src"),
+    ("core", "crates/core/src"),
+    ("image", "crates/image/src"),
+    ("node", "crates/node/src"),
+    ("client", "crates/client/src"),
+    ("demo", "crates/demo/src"),
+    ("bin-client", "src/bin/client"),
+    ("bin-cloud-node", "src/bin/cloud-node"),
 ];
 
-/// What the code of cores, images and protocol may not name: clocks, runtimes, frameworks, the file system and the network.
+/// The workspace crates that each crate may depend on.
+const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("base", &[]),
+    ("core", &["base"]),
+    ("image", &["base"]),
+    ("node", &["base", "core", "image"]),
+    ("client", &["base", "image"]),
+];
+
+/// The layers of top-level modules, lowest first. A module may import only from lower layers.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("base", &["id time fs scheduling terminal units", "signals protocol", "identity config"]),
+    ("node", &["raft transport", "state upgrade", "jobs", "actor", "services", "http admin", "daemon"]),
+    ("client", &["api", "jobs keystore observe", "sharing", "p2p runner", "web"]),
+    ("bin-client", &["support", "commands", "args", "shell"]),
+];
+
+/// Libraries and calls, each with the only places that may use it. The binaries are exempt.
+const CONFINED: &[(&str, &[&str])] = &[
+    ("openraft::", &["node/raft"]),
+    ("bincode::", &["base/protocol/codec"]),
+    ("actix_web::", &["node/http", "client/p2p", "client/web"]),
+    ("actix_tls::", &["node/http", "client/p2p"]),
+    ("actix::", &["node/actor", "node/jobs", "node/services", "node/daemon", "node/http", "demo"]),
+    ("reqwest::", &["client/api", "client/jobs", "client/p2p"]),
+    ("rcgen::", &["base/config/secrets/certificate_authority"]),
+    ("tokio_rustls::", &["node/transport/tls"]),
+    ("indicatif::", &["demo"]),
+    ("hdrhistogram::", &["demo"]),
+    ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
+    ("thread_priority::", &["base/scheduling"]),
+    ("toml::", &["base/config", "demo", "node/admin/data_dir"]),
+    ("png::", &["image"]),
+    ("rustls::crypto::hpke", &["base/identity"]),
+    ("Instant::now", &["base/time"]),
+    ("SystemTime::now", &["base/time"]),
+];
+
+const PURE_MODULES: &[&str] =
+    &["core", "image", "base/identity", "base/protocol", "base/units", "node/actor/node_core"];
+
+/// Clocks, runtimes, I/O and unseeded randomness, which pure modules must not use.
 const IMPURE: &[&str] = &[
     "tokio",
     "actix",
@@ -75,15 +69,51 @@ const IMPURE: &[&str] = &[
     "rand::rng",
     "SysRng",
     "aws_lc_rs::rand",
-    "crate::time::now",
+    "time::now",
+    "crate::config",
+    "image_cloud_base::config",
+    "image_cloud_base::fs",
 ];
 
-fn sources(directory: &Path) -> Vec<PathBuf> {
+type ModulePath = Vec<String>;
+
+/// A source file without its comments and inline tests.
+struct Module {
+    /// Starts with the crate's name in [`SOURCE_ROOTS`].
+    path: ModulePath,
+    code: String,
+}
+
+impl Module {
+    fn name(&self) -> String {
+        self.path.join("/")
+    }
+
+    fn is_within(&self, places: &[&str]) -> bool {
+        places.iter().any(|place| format!("{}/", self.name()).starts_with(&format!("{place}/")))
+    }
+
+    /// Returns the absolute paths of everything that the module imports through `crate::` or `super::`.
+    fn imports(&self) -> Vec<ModulePath> {
+        let absolute = find_paths(&self.code, "crate").into_iter().map(|path| [&self.path[..1], &path].concat());
+        let relative = find_paths(&self.code, "super").into_iter().map(|path| {
+            let extra_levels = path.iter().take_while(|segment| *segment == "super").count();
+            [&self.path[..self.path.len().saturating_sub(extra_levels + 1)], &path[extra_levels..]].concat()
+        });
+        absolute.chain(relative).collect()
+    }
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
+}
+
+fn find_rust_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            files.extend(sources(&path));
+            files.extend(find_rust_files(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             files.push(path);
         }
@@ -92,201 +122,172 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The folders with the library's modules. The crate `image` is a single module.
-const ROOTS: &[&str] = &["crates/base/src", "crates/image/src", "crates/node/src", "crates/client/src", "src"];
-
-/// Returns each file's path as a module of the library, and its code as if all crates were one. Comments are removed, and everything after
-/// the test module.
-fn code() -> Vec<(String, String)> {
-    let mut all = Vec::new();
-    for folder in ROOTS {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
-        let files = sources(&root);
-        assert!(files.len() > 20, "the sources were not found below {}", root.display());
-        for path in files {
-            let mut name = path.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
-            let text = fs::read_to_string(&path).unwrap();
-            let before_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            let mut code =
-                before_tests.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
-            if folder.ends_with("image/src") {
-                name = format!("image/{name}").replace("/lib.rs", "/mod.rs");
-                code = code.replace("crate::", "crate::image::");
-            }
-            all.push((name, code.replace("image_cloud_base::", "crate::")));
+/// Loads every module below [`SOURCE_ROOTS`], except test modules.
+fn load_modules() -> Vec<Module> {
+    let mut modules = Vec::new();
+    for (crate_name, directory) in SOURCE_ROOTS {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
+        let files = find_rust_files(&root);
+        assert!(files.len() > 5, "no sources found in {}", root.display());
+        for file in files {
+            let relative = file.strip_prefix(&root).unwrap().with_extension("");
+            let segments = relative.to_str().unwrap().split('/').filter(|name| !["lib", "main", "mod"].contains(name));
+            let path: ModulePath = [*crate_name].into_iter().chain(segments).map(str::to_owned).collect();
+            let source = read(&file);
+            let before_tests = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            let code = before_tests.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
+            modules.push(Module { path, code });
         }
     }
-    let is_test = |name: &str| name.ends_with("tests.rs") || name.contains("/tests/");
-    all.retain(|(name, _)| !is_test(name));
-    all
+    modules.retain(|module| !module.path.iter().any(|segment| segment.ends_with("tests")));
+    modules
 }
 
-fn module_of(name: &str) -> &str {
-    name.split('/').next().unwrap().trim_end_matches(".rs")
+fn is_identifier_char(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
 }
 
-/// Returns every path after `root::` in the code. Paths inside `use root::{a, b::c}` are returned one by one.
-fn paths(code: &str, root: &str) -> Vec<Vec<String>> {
-    let root = format!("{root}::");
-    let is_word = |character: char| character.is_alphanumeric() || character == '_';
-    let is_start = |start: usize| !code[..start].ends_with(is_word) && !code[..start].ends_with(':');
-    let starts = code.match_indices(&root).filter(|(start, _)| is_start(*start));
-    starts.flat_map(|(start, _)| tree(&code[start + root.len()..]).0).collect()
+/// Returns every path that follows `root::` in the code, with `use` groups expanded.
+fn find_paths(code: &str, root: &str) -> Vec<ModulePath> {
+    let prefix = format!("{root}::");
+    let starts_path = |start: usize| !code[..start].ends_with(is_identifier_char) && !code[..start].ends_with(':');
+    let starts = code.match_indices(&prefix).filter(|(start, _)| starts_path(*start));
+    starts.flat_map(|(start, _)| parse_use_tree(&code[start + prefix.len()..]).0).collect()
 }
 
-/// Returns the paths of one `use` tree, and the text after it.
-fn tree(text: &str) -> (Vec<Vec<String>>, &str) {
+/// Returns the paths of one `use` tree and the remaining text.
+fn parse_use_tree(text: &str) -> (Vec<ModulePath>, &str) {
     if let Some(mut rest) = text.strip_prefix('{') {
-        let mut all = Vec::new();
+        let mut paths = Vec::new();
         loop {
             rest = rest.trim_start_matches([' ', ',', '\n']);
             if rest.is_empty() || rest.starts_with('}') {
-                return (all, rest.get(1..).unwrap_or_default());
+                return (paths, rest.get(1..).unwrap_or_default());
             }
-            let (paths, behind) = tree(rest);
-            all.extend(paths);
-            // Skips `as name`, and anything else that is no path.
-            rest = behind.trim_start_matches(|character| !matches!(character, ',' | '}'));
+            let (subtree, remainder) = parse_use_tree(rest);
+            paths.extend(subtree);
+            // Skips `as name` and globs.
+            rest = remainder.trim_start_matches(|character| !matches!(character, ',' | '}'));
         }
     }
-    let end = text.find(|character: char| !character.is_alphanumeric() && character != '_').unwrap_or(text.len());
-    let (name, rest) = text.split_at(end);
-    match rest.strip_prefix("::").filter(|behind| behind.starts_with(|next: char| next.is_alphabetic() || next == '{'))
-    {
-        Some(behind) => {
-            let (paths, rest) = tree(behind);
+    let (name, rest) = text.split_at(text.find(|character| !is_identifier_char(character)).unwrap_or(text.len()));
+    match rest.strip_prefix("::").filter(|tail| tail.starts_with(|next: char| next.is_alphabetic() || next == '{')) {
+        Some(tail) => {
+            let (paths, rest) = parse_use_tree(tail);
             (paths.into_iter().map(|path| [vec![name.to_owned()], path].concat()).collect(), rest)
         }
         None => (vec![vec![name.to_owned()]], rest),
     }
 }
 
-/// The top-level modules that the code names.
-fn own_imports(code: &str) -> Vec<String> {
-    paths(code, "crate").into_iter().filter_map(|path| path.into_iter().next()).collect()
-}
-
-fn names(code: &str, word: &str) -> bool {
-    let is_word = |character: char| character.is_alphanumeric() || character == '_';
+/// Whether `word` occurs in the code as a whole identifier or path.
+fn contains_word(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(start, _)| {
-        let before = code[..start].chars().next_back().is_some_and(is_word);
-        let after = code[start + word.len()..].chars().next().is_some_and(is_word);
-        !before && (word.ends_with(':') || !after)
+        let continues = code[start + word.len()..].starts_with(is_identifier_char);
+        !code[..start].ends_with(is_identifier_char) && (word.ends_with(':') || !continues)
     })
 }
 
-#[test]
-fn a_module_imports_only_lower_layers() {
-    let allowed = allowed();
-    let mut wrong = Vec::new();
-    for (name, code) in code() {
-        let module = module_of(&name);
-        if ["lib", "bin"].contains(&module) {
-            continue;
-        }
-        let lower =
-            allowed.get(module).unwrap_or_else(|| panic!("{module} is not in the table of tests/model/imports.rs"));
-        for import in own_imports(&code) {
-            if import != module && allowed.contains_key(import.as_str()) && !lower.contains(&import.as_str()) {
-                wrong.push(format!("{name} imports {import}"));
+/// Returns each directory whose modules form an import cycle, with the modules that are in the cycle or depend on it.
+fn find_cycles(modules: &[Module]) -> Vec<String> {
+    let mut graphs: BTreeMap<&[String], BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
+    for module in modules {
+        for import in module.imports() {
+            let common = module.path.iter().zip(&import).take_while(|(left, right)| left == right).count();
+            if common < module.path.len() && common < import.len() {
+                let graph = graphs.entry(&module.path[..common]).or_default();
+                graph.entry(module.path[common].clone()).or_default().insert(import[common].clone());
             }
         }
     }
-    assert!(wrong.is_empty(), "imports that point upwards or sideways:\n{}", wrong.join("\n"));
-}
-
-/// Modules of one folder do not import one another in a circle, so a reader can begin with one that needs no other.
-#[test]
-fn no_folder_has_a_circle() {
-    let code = code();
-    let of = |name: &str| -> Vec<String> {
-        let path = name.trim_end_matches(".rs").trim_end_matches("/mod");
-        path.split('/').map(str::to_owned).collect()
-    };
-    // For each folder, which of its modules needs which others.
-    let mut folders: BTreeMap<Vec<String>, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
-    for (name, code) in code.iter().filter(|(name, _)| !["lib", "bin"].contains(&module_of(name))) {
-        let own = of(name);
-        let above = |steps: usize| own[..own.len().saturating_sub(steps)].to_vec();
-        let beside = paths(code, "super").into_iter().map(|path| match path.iter().position(|step| step != "super") {
-            Some(up) => [above(up + 1), path[up..].to_vec()].concat(),
-            None => path,
-        });
-        for path in paths(code, "crate").into_iter().chain(beside) {
-            let common = own.iter().zip(&path).take_while(|(own, other)| own == other).count();
-            if common > 0 && common < own.len() && common < path.len() {
-                let modules = folders.entry(own[..common].to_vec()).or_default();
-                modules.entry(own[common].clone()).or_default().insert(path[common].clone());
-            }
-        }
-    }
-    let mut circles = Vec::new();
-    for (folder, mut needs) in folders {
-        // A module that needs none of the others left is not part of a circle.
+    let mut cycles = Vec::new();
+    for (directory, mut graph) in graphs {
+        // Removes modules without remaining dependencies until none is left to remove.
         loop {
-            let left: BTreeSet<String> = needs.keys().cloned().collect();
-            let before = needs.len();
-            needs.retain(|_, needed| needed.iter().any(|other| left.contains(other)));
-            if needs.len() == before {
+            let remaining: BTreeSet<String> = graph.keys().cloned().collect();
+            graph.retain(|_, dependencies| !dependencies.is_disjoint(&remaining));
+            if graph.len() == remaining.len() {
                 break;
             }
         }
-        if !needs.is_empty() {
-            circles.push(format!("{}: {}", folder.join("/"), needs.into_keys().collect::<Vec<_>>().join(", ")));
+        if !graph.is_empty() {
+            cycles.push(format!("{}: {}", directory.join("/"), graph.into_keys().collect::<Vec<_>>().join(", ")));
         }
     }
-    assert!(circles.is_empty(), "modules that need one another, or those that do:\n{}", circles.join("\n"));
+    cycles
 }
 
 #[test]
-fn cores_do_not_import_one_another() {
-    let mut wrong = Vec::new();
-    let core_of = |name: &str| Some(module_of(name.strip_prefix("core/")?).to_owned());
-    let cores: BTreeSet<String> = code().iter().filter_map(|(name, _)| core_of(name)).collect();
-    assert!(cores.contains("election") && cores.contains("membership"), "{cores:?}");
-    for (name, code) in code() {
-        let Some(own) = core_of(&name) else { continue };
-        for other in code.split("core::").skip(1) {
-            let other: String =
-                other.chars().take_while(|character| character.is_alphanumeric() || *character == '_').collect();
-            if cores.contains(&other) && other != own {
-                wrong.push(format!("{name} imports core::{other}"));
+fn crates_depend_only_on_lower_crates() {
+    for (name, allowed) in CRATE_DEPENDENCIES {
+        let manifest = read(format!("crates/{name}/Cargo.toml"));
+        let dependencies = manifest.lines().filter_map(|line| line.strip_prefix("image-cloud-")?.split('.').next());
+        assert_eq!(dependencies.collect::<Vec<_>>(), *allowed, "dependencies of {name}");
+    }
+}
+
+#[test]
+fn modules_import_only_lower_layers() {
+    let mut violations = Vec::new();
+    for module in load_modules() {
+        let [crate_name, top_level, ..] = &module.path[..] else { continue };
+        let Some((_, layers)) = LAYERS.iter().find(|(name, _)| name == crate_name) else { continue };
+        let layer_of = |name: &str| layers.iter().position(|layer| layer.split(' ').any(|member| member == name));
+        let layer = layer_of(top_level).unwrap_or_else(|| panic!("{crate_name}/{top_level} is missing from LAYERS"));
+        for import in module.imports().iter().filter_map(|path| path.get(1)).filter(|import| *import != top_level) {
+            if layer_of(import).is_some_and(|imported_layer| imported_layer >= layer) {
+                violations.push(format!("{} imports {import}", module.name()));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "imports from the same or a higher layer:\n{}", violations.join("\n"));
 }
 
 #[test]
-fn frameworks_and_clocks_are_named_in_one_place_each() {
-    let mut wrong = Vec::new();
-    for (name, code) in code() {
-        for (word, places) in ONLY_IN {
-            let at_home = places.iter().any(|place| name == *place || name.starts_with(&format!("{place}/")));
-            if !at_home && !name.starts_with("bin/") && names(&code, word) {
-                wrong.push(format!("{name} names {word}, which belongs in {}", places.join(", ")));
+fn no_directory_has_an_import_cycle() {
+    let cycles = find_cycles(&load_modules());
+    assert!(cycles.is_empty(), "import cycles:\n{}", cycles.join("\n"));
+}
+
+#[test]
+fn cores_do_not_import_each_other() {
+    let modules = load_modules();
+    let cores = || modules.iter().filter(|module| module.path[0] == "core" && module.path.len() > 1);
+    assert!(cores().any(|module| module.path[1] == "election"));
+    for module in cores() {
+        for import in module.imports() {
+            assert_eq!(import.get(1), module.path.get(1), "{} imports another core", module.name());
+        }
+    }
+}
+
+#[test]
+fn frameworks_and_clocks_are_confined() {
+    let mut violations = Vec::new();
+    for module in load_modules().iter().filter(|module| !module.path[0].starts_with("bin-")) {
+        for (word, places) in CONFINED {
+            if !module.is_within(places) && contains_word(&module.code, word) {
+                violations.push(format!("{} uses {word}, which belongs in {}", module.name(), places.join(", ")));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn cores_images_and_protocol_are_pure() {
-    let mut wrong = Vec::new();
-    for (name, code) in code() {
-        let is_pure = ["core", "image", "identity", "protocol"].contains(&module_of(&name));
-        if is_pure || name.starts_with("node/cores") {
-            wrong.extend(IMPURE.iter().filter(|word| names(&code, word)).map(|word| format!("{name} names {word}")));
-        }
+fn pure_modules_have_no_clock_or_io() {
+    let mut violations = Vec::new();
+    for module in load_modules().iter().filter(|module| module.is_within(PURE_MODULES)) {
+        let impure_words = IMPURE.iter().filter(|word| contains_word(&module.code, word));
+        violations.extend(impure_words.map(|word| format!("{} uses {word}", module.name())));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// People cite invariants and rules by their numbers, so each number must be unique.
+/// Comments cite invariants by number.
 #[test]
-fn each_invariant_has_a_number_of_its_own() {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("ARCHITECTURE.md")).unwrap();
+fn invariants_are_numbered_consecutively() {
+    let page = read("ARCHITECTURE.md");
     let section = page.split("\n## Invariants\n").nth(1).unwrap().split("\n## ").next().unwrap();
     let numbers: Vec<usize> =
         section.lines().filter_map(|line| line.split_once(". ").and_then(|(number, _)| number.parse().ok())).collect();
@@ -294,15 +295,17 @@ fn each_invariant_has_a_number_of_its_own() {
     assert!(numbers.len() > 20, "{}", numbers.len());
 }
 
-/// Checks that this test can fail.
 #[test]
-fn the_reader_of_imports_sees_what_it_should() {
-    let code = "use crate::{id::NodeId, raft::{self, RaftNode}};\nuse crate::time;\nlet x = crate::node::run();";
-    assert_eq!(own_imports(code), ["id", "raft", "raft", "time", "node"]);
-    let nested = "use super::a::{b::{c, d}, E as F, g};";
-    assert_eq!(
-        paths(nested, "super").iter().map(|path| path.join(" ")).collect::<Vec<_>>(),
-        ["a b c", "a b d", "a E", "a g"]
-    );
-    assert!(names("use tokio::sync", "tokio") && !names("openraft_rt_tokio", "tokio"));
+fn import_parser_expands_groups() {
+    let paths = find_paths("use super::a::{b::{c, d}, E as F, g};", "super");
+    assert_eq!(paths.iter().map(|path| path.join(" ")).collect::<Vec<_>>(), ["a b c", "a b d", "a E", "a g"]);
+    assert!(contains_word("use tokio::sync", "tokio") && !contains_word("openraft_rt_tokio", "tokio"));
+}
+
+#[test]
+fn cycle_between_top_level_modules_is_detected() {
+    let module = |name: &str, code: &str| Module { path: vec!["bin".into(), name.into()], code: code.into() };
+    let modules = [module("a", "use crate::b::B;"), module("b", "use super::{a, c};"), module("c", "")];
+    assert_eq!(find_cycles(&modules), ["bin: a, b"]);
+    assert!(find_cycles(&modules[1..]).is_empty());
 }

@@ -8,7 +8,7 @@ mod elections;
 mod fuzz_corpus;
 mod history_checks;
 mod imports;
-mod levels;
 mod raft_simulation;
 mod raft_storage;
+mod released_formats;
 mod stability;

@@ -13,20 +13,18 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use image_cloud::protocol::election::Campaign;
-use image_cloud::protocol::membership::Change;
-use image_cloud::raft::group::ELECTION_WAIT;
-use image_cloud::raft::group::Group;
-use image_cloud::raft::{CampaignError, HandOverError};
+use image_cloud_base::protocol::election::Campaign;
+use image_cloud_base::protocol::membership::Change;
+use image_cloud_node::raft::group::{ELECTION_WAIT, Group};
+use image_cloud_node::raft::{CampaignError, HandOverError};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
-
-use sim::callers::{CALLERS, Callers, Fault};
+use sim::clients::{CALLERS, Callers, Fault};
 use sim::disk::Honesty;
 use sim::history::{Question, by_index, by_search};
 use sim::invariants::{Invariant, Violation};
-use sim::world::{NODES, SLOTS, World, member, members};
+use sim::raft_cluster::{NODES, SLOTS, World, member, members};
 
 const TICK: Duration = Duration::from_millis(5);
 const CHAOS_TICKS: u64 = 800;

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud::id::{MemberId, NodeId, RequestId, Term};
-use image_cloud::protocol::election::{Cause, ElectionResult};
-use image_cloud::protocol::ledger::{KvOperation, Write};
-use image_cloud::protocol::status::Leadership;
-use image_cloud::raft::state::ELECTIONS_LIMIT;
-use image_cloud::raft::{Command, RaftError, RaftNode, RaftSettings};
-use image_cloud::upkeep::data_dir::DataDir;
+use image_cloud_base::id::{MemberId, NodeId, RequestId, Term};
+use image_cloud_base::protocol::election::{Cause, ElectionResult};
+use image_cloud_base::protocol::ledger::{KvOperation, Write};
+use image_cloud_base::protocol::status::Leadership;
+use image_cloud_node::admin::data_dir::DataDir;
+use image_cloud_node::raft::state::ELECTIONS_LIMIT;
+use image_cloud_node::raft::{Command, RaftError, RaftNode, RaftSettings};
 use testkit::single_raft::Nobody;
 use testkit::wait::{DEADLINE, full_name, wait_for};
 

@@ -4,16 +4,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud::core::election;
-use image_cloud::node::cores::Effect;
-use image_cloud::protocol::codec;
-use image_cloud::protocol::status::Leadership;
-use image_cloud::raft::messages::{Envelope, Request};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::status::Leadership;
+use image_cloud_core::election;
+use image_cloud_node::actor::node_core::Effect;
+use image_cloud_node::raft::messages::{Envelope, Request};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use sim::disk::Honesty;
-use sim::stage::{Audience, Stage, now};
-use sim::world::{Content, Message, NODES, Post, World};
+use sim::node_cluster::{Audience, Stage, now};
+use sim::raft_cluster::{Content, Message, NODES, Post, World};
 use testkit::from_environment;
 
 use crate::elections::{knows, until_led, watch};

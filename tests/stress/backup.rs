@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use image_cloud::config::secrets;
-use image_cloud::id::NodeId;
-use image_cloud::protocol::backup;
-use testkit::people::{Person, header_of};
+use image_cloud_base::config::secrets;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::backup;
+use testkit::users::{Person, header_of};
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
 /// Runs `cloud-node` for this cluster. Returns exit code, stdout and stderr.

@@ -5,11 +5,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use image_cloud::protocol::event::EventKind;
-use image_cloud::protocol::problem::ProblemCode;
-use image_cloud::protocol::sharing::route;
-use image_cloud::time::unix_millis;
-use testkit::people::{Person, fresh_id};
+use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::sharing::route;
+use image_cloud_base::time::unix_millis;
+use testkit::users::{Person, fresh_id};
 use testkit::{TestCluster, picture, wait_for};
 
 const DAY_S: u64 = 24 * 3600;

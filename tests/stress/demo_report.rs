@@ -1,6 +1,7 @@
 //! The longer runs of the demo: the tour, and the proof that no view is lost.
 
 use std::fs;
+
 use testkit::demo::{Place, report_schema, told};
 use testkit::schema::fault;
 

@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use image_cloud::client::{ClientSettings, Cluster, Consistency};
-use image_cloud::id::RequestId;
-use image_cloud::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_client::{ClientSettings, Cluster, Consistency};
 use rustix::io::Errno;
 use testkit::{TestCluster, wait_for};
 

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use image_cloud::client::{ClientSettings, Cluster};
-use image_cloud::id::RequestId;
-use image_cloud::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_client::{ClientSettings, Cluster};
 use testkit::{TestCluster, wait_for};
 
 const MIB: usize = 1 << 20;

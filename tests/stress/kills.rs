@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use image_cloud::client::{ClientSettings, Cluster, Consistency};
-use image_cloud::id::RequestId;
-use image_cloud::protocol::kv::{Batch, BatchOperation};
-use image_cloud::time;
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::time;
+use image_cloud_client::{ClientSettings, Cluster, Consistency};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use testkit::TestCluster;

@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud::client::{ClientSettings, Cluster, Job, NodeAddress, Work};
-use image_cloud::id::RequestId;
-use image_cloud::protocol::election::{Cause, ElectionResult};
-use image_cloud::protocol::event::EventKind;
-use image_cloud::protocol::job::{SealForm, route};
-use image_cloud::protocol::kv;
-use image_cloud::protocol::problem::{Problem, ProblemCode};
-use image_cloud::protocol::status::{Leadership, NodeState};
-use image_cloud::time;
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::election::{Cause, ElectionResult};
+use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::job::{SealForm, route};
+use image_cloud_base::protocol::kv;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::time;
+use image_cloud_client::{ClientSettings, Cluster, Job, NodeAddress, Work};
 use rustix::process::Signal;
 use testkit::{TestCluster, picture, wait_for};
 

@@ -1,9 +1,9 @@
 //! The key-value store with 25,000 keys, and with five nodes.
 
-use image_cloud::client::Consistency;
-use image_cloud::protocol::kv::{Batch, BatchOperation, BulkRequest, Written};
-use image_cloud::protocol::ledger::KvResult;
-use image_cloud::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkRequest, Written};
+use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_client::Consistency;
 use testkit::kv::{check, client, code, id, library, put};
 use testkit::{PATIENT, TestCluster, write};
 

@@ -1,9 +1,9 @@
 //! Long sequences of membership changes, under load and with lost data.
 
-use image_cloud::protocol::election::Cause;
-use image_cloud::protocol::event::EventKind;
-use image_cloud::protocol::membership::{Members, route};
-use image_cloud::protocol::status::NodeState;
+use image_cloud_base::protocol::election::Cause;
+use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::membership::{Members, route};
+use image_cloud_base::protocol::status::NodeState;
 use testkit::membership::{
     Load, copy, follower, has_stopped_as_removed, has_stopped_as_removed_again, make, members, shown, voters, waits,
 };

@@ -4,13 +4,11 @@
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Output;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
-use testkit::machines::{self, address, on};
 
-use image_cloud::time::now;
-use testkit::machines::{Machines, NODES, name};
+use image_cloud_base::time::now;
+use testkit::namespaces::{self, Machines, NODES, address, name, on};
 use testkit::{picture, wait_for};
 
 #[track_caller]
@@ -34,7 +32,7 @@ async fn no_quorum(machines: &Machines, nodes: &[u16], arguments: &[&str]) {
 /// equal.
 #[test]
 fn a_cut_cable_leaves_a_minority_that_says_so_and_is_healed() {
-    machines::test(module_path!(), "a_cut_cable_leaves_a_minority_that_says_so_and_is_healed", async || {
+    namespaces::test(module_path!(), "a_cut_cable_leaves_a_minority_that_says_so_and_is_healed", async || {
         let mut machines = Machines::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
         let leader = machines.settled().await.node.0;
         done(&machines.client(&NODES, &["set", "color", "blue"]), "");
@@ -75,7 +73,7 @@ fn a_cut_cable_leaves_a_minority_that_says_so_and_is_healed() {
 /// token. Calls that need that token are refused at once.
 #[test]
 fn people_with_an_invitation_share_pictures_at_every_node() {
-    machines::test(module_path!(), "people_with_an_invitation_share_pictures_at_every_node", async || {
+    namespaces::test(module_path!(), "people_with_an_invitation_share_pictures_at_every_node", async || {
         let mut machines = Machines::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
         machines.settled().await;
         let run = |name: &str, node: u16, arguments: &str| {
@@ -147,7 +145,7 @@ fn people_with_an_invitation_share_pictures_at_every_node() {
 /// answer is reported, and delays no call.
 #[test]
 fn nodes_are_found_by_name_wherever_that_leads() {
-    machines::test(module_path!(), "nodes_are_found_by_name_wherever_that_leads", async || {
+    namespaces::test(module_path!(), "nodes_are_found_by_name_wherever_that_leads", async || {
         let program = Path::new(env!("CARGO_BIN_EXE_cloud-node"));
         let mut machines = Machines::configure(Duration::ZERO, program, "", name);
         machines.know(&[(1, "10.77.0.1")]);
@@ -177,7 +175,7 @@ fn nodes_are_found_by_name_wherever_that_leads() {
 /// Alice and bob each have a machine. At first their machines reach each other. Then only the third machine reaches both.
 #[test]
 fn a_picture_crosses_from_machine_to_machine() {
-    machines::test(module_path!(), "a_picture_crosses_from_machine_to_machine", async || {
+    namespaces::test(module_path!(), "a_picture_crosses_from_machine_to_machine", async || {
         let machines = Machines::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
         machines.settled().await;
         let homes = ["alice", "bob"].map(|name| machines.home_of(name));

@@ -1,11 +1,12 @@
 //! `cloud-node up` through restarts and crash loops, which wait for real timeouts.
 
-use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
 use testkit::runner::{Down, cloud_node, listens, meanwhile, pid};
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};

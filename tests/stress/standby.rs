@@ -1,8 +1,9 @@
 //! Successive shutdowns of the leader in a five-node cluster.
 
-use image_cloud::id::NodeId;
-use image_cloud::protocol::status::NodeState;
 use std::net::TcpStream;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::status::NodeState;
 use testkit::{PATIENT, TestCluster, wait_for};
 
 /// The story of a student at the controller: store a value, shut the leader down, see a new leader, read the value, and all this once more.

@@ -7,13 +7,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use image_cloud::client::calls::fresh_id;
-use image_cloud::client::{ClientSettings, Cluster, NodeAddress};
-use image_cloud::config::newest_level;
-use image_cloud::protocol::kv::{Batch, BatchOperation};
-use image_cloud::protocol::level::Level;
-use image_cloud::time::{Moment, now};
-
+use image_cloud_base::config::newest_level;
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::time::{Moment, now};
+use image_cloud_client::api::fresh_id;
+use image_cloud_client::{ClientSettings, Cluster, NodeAddress};
 use testkit::{PATIENT, TestCluster, from_environment, wait_for};
 
 /// The log is so short that a node that was away gets a snapshot, even from a node of another release.

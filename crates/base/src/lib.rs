@@ -18,10 +18,12 @@ macro_rules! verbose {
 }
 
 pub mod config;
-pub mod core;
+pub mod fs;
 pub mod id;
 pub mod identity;
 pub mod protocol;
 pub mod scheduling;
 pub mod signals;
+pub mod terminal;
 pub mod time;
+pub mod units;

@@ -1,13 +1,34 @@
-//! The side that talks to a cluster: the client library, the runner of local nodes, transfers between users, and browser pages. The crate
-//! `image-cloud` has the table of all layers at its top.
+//! The client side of Image Cloud. It returns values and typed errors, never prints or exits, and depends on neither the node nor the
+//! core crate.
+//!
+//! Create one [`Cluster`] and clone it into every task.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`api`] | single requests: node addresses, settings, leader discovery, the key-value store, membership |
+//! | [`jobs`] | one image job from start to finish: announce, upload, retry |
+//! | [`observe`] | a cluster overview and its events |
+//! | [`keystore`] | users' keys, leases and image catalog on this machine |
+//! | [`sharing`] | register, seal, offer, view and lease images |
+//! | [`p2p`] | image transfers between users' machines |
+//! | [`runner`] | a supervisor for local node processes |
+//! | [`web`] | the dashboard and the gallery, served on loopback |
 
 #[macro_use(verbose)]
 extern crate image_cloud_base;
 
-use image_cloud_base::{config, core, id, identity, protocol, time};
-use image_cloud_image as image;
-
-pub mod client;
-pub mod pages;
-pub mod peers;
+pub mod api;
+pub mod jobs;
+pub mod keystore;
+pub mod observe;
+pub mod p2p;
 pub mod runner;
+pub mod sharing;
+pub mod web;
+
+pub use api::{
+    AttemptError, CHANGE_SLACK, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, FailTarget,
+    LinkFaults, LookedUp, NodeAddress, NodeReport, Signer, Value, Watch, confirmed_coordinator,
+};
+pub use jobs::{Answer, Attempt, Job, Ownership, PlacedBy, RequestFailed, Work};
+pub use sharing::{SealedFile, audit};

@@ -4,21 +4,21 @@ use std::borrow::Cow;
 use std::io::Cursor;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use ::image::codecs::webp::WebPDecoder;
-use ::image::metadata::Orientation;
-use ::image::{DynamicImage, ImageBuffer, ImageDecoder, Pixel};
+use image::codecs::webp::WebPDecoder;
+use image::metadata::Orientation;
+use image::{DynamicImage, ImageBuffer, ImageDecoder, Pixel};
 use png::{BitDepth, ColorType, Info, Transformations};
 use zune_jpeg::errors::DecodeErrors;
 use zune_jpeg::zune_core::bytestream::ZCursor;
 use zune_jpeg::zune_core::colorspace::ColorSpace;
 use zune_jpeg::zune_core::options::DecoderOptions;
 
+use crate::buffer_pool::Scratch;
 use crate::error::ImageError;
 use crate::format::Format;
 use crate::limits::Limits;
 use crate::png::Chunks;
 use crate::probe::Probe;
-use crate::scratch::Scratch;
 
 /// A picture as samples.
 #[derive(Debug)]
@@ -152,9 +152,9 @@ fn decode_jpeg(file: &[u8], probe: &Probe, limits: &Limits, scratch: &mut Scratc
 }
 
 fn decode_webp(file: &[u8], probe: &Probe, limits: &Limits, scratch: &mut Scratch) -> Result<Decoded, ImageError> {
-    let wrong = |error: ::image::ImageError| damaged(Format::WebP, &error);
+    let wrong = |error: image::ImageError| damaged(Format::WebP, &error);
     let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(wrong)?;
-    let mut bounds = ::image::Limits::no_limits();
+    let mut bounds = image::Limits::no_limits();
     bounds.max_image_width = Some(limits.side);
     bounds.max_image_height = Some(limits.side);
     bounds.max_alloc = Some(memory(probe, 0));

@@ -1,9 +1,9 @@
 //! Two simple functions under common names: encrypting an image means sealing it, and decrypting it means opening the seal.
 
+use crate::buffer_pool::Scratch;
 use crate::error::ImageError;
 use crate::keys::ClusterKey;
 use crate::limits::Limits;
-use crate::scratch::Scratch;
 use crate::seal::{SealKeys, SealOptions, seal};
 use crate::unseal::{Unsealed, unseal};
 

@@ -1,11 +1,11 @@
 //! The errors of labels and seals. Each message is one line that says what to do.
 
+use image_cloud_base::id::KeyId;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::units::format::size;
 use thiserror::Error;
 
 use crate::format::Format;
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::words::size;
 
 /// Why a picture was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

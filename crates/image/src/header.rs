@@ -21,12 +21,12 @@ use std::fmt;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{self, HKDF_SHA256, Salt};
+use image_cloud_base::id::ImageId;
 use serde::Serialize;
 
 use crate::error::ImageError;
 use crate::keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 use crate::limits::Limits;
-use image_cloud_base::id::ImageId;
 pub use image_cloud_base::protocol::rights::MOST_RIGHTS;
 
 /// The version of the format that this program reads and writes.

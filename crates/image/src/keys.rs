@@ -84,8 +84,7 @@ impl From<ClusterKey> for KeyRing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::header::{DataKey, Terms};
-    use crate::header::{Header, Wrap};
+    use crate::header::{DataKey, Header, Terms, Wrap};
     use crate::limits::Limits;
 
     fn key(seed: u8) -> ClusterKey {

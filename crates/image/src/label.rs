@@ -1,9 +1,11 @@
 //! Labels: names and a quota in the lowest bits of the user's own picture. A label is a mark and not a secret. Saving the picture with loss
 //! removes it.
 
+use image_cloud_base::protocol::job::{Label, SealForm};
 use png::{Compression, Encoder, EncodingError, Filter, Transformations, chunk};
 use serde::Serialize;
 
+use crate::buffer_pool::Scratch;
 use crate::carrier::read::Container;
 use crate::decode::{self, Decoded, decode, png_decoder};
 use crate::error::ImageError;
@@ -11,8 +13,6 @@ use crate::format::Format;
 use crate::limits::Limits;
 use crate::lsb::extract_bits;
 use crate::probe::{Probe, probe};
-use crate::scratch::Scratch;
-use image_cloud_base::protocol::job::{Label, SealForm};
 
 /// Bytes of the length that stands before a label's JSON.
 const LENGTH_BYTES: usize = 4;

@@ -51,6 +51,7 @@
 //! **Changed copies.** A reader that finds no seal checks whether the picture shows our banner (`cover/recognise.rs`). If so, it reports
 //! that the copy was recompressed, scaled or reduced in colours. Any other picture is just "not locked".
 
+pub mod buffer_pool;
 mod carrier;
 pub mod cover;
 mod decode;
@@ -61,18 +62,18 @@ pub mod format;
 pub mod header;
 pub mod keys;
 pub mod label;
+mod layout;
 pub mod limits;
 pub mod lsb;
-pub mod photograph;
 mod png;
 pub mod probe;
-pub mod scratch;
+pub mod resize;
 pub mod seal;
-mod shape;
-pub mod smaller;
+pub mod synthetic_photo;
 mod task;
 pub mod unseal;
 
+pub use buffer_pool::Scratch;
 pub use cover::Cover;
 pub use encrypt::{decrypt_image, encrypt_image};
 pub use error::ImageError;
@@ -83,9 +84,8 @@ pub use keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 pub use label::{Capacity, capacity, decoded_bytes, label, read_label};
 pub use limits::Limits;
 pub use probe::{Probe, damage, probe};
-pub use scratch::Scratch;
+pub use resize::{Preview, preview, smaller};
 pub use seal::{SealKeys, SealOptions, seal, seal_under, sealing_bytes};
-pub use smaller::{Preview, preview, smaller};
 pub use task::Task;
 pub use unseal::{
     Inspection, Unsealed, begins_locked, check_whole, header_of, inspect, unseal, unseal_under, unseal_with,

@@ -1,7 +1,9 @@
 //! Sealing: the original's bytes, encrypted and hidden in a cover.
 
 use aws_lc_rs::aead::Aad;
+use image_cloud_base::protocol::job::SealForm;
 
+use crate::buffer_pool::Scratch;
 use crate::carrier::plan;
 use crate::carrier::write::{bound, write};
 use crate::cover::Cover;
@@ -11,8 +13,6 @@ use crate::format::Format;
 use crate::header::{DataKey, Header, LONGEST_NAME, TAG_BYTES, Terms, Wrap};
 use crate::keys::{ClusterId, ClusterKey, ImageNonce};
 use crate::limits::Limits;
-use crate::scratch::Scratch;
-use image_cloud_base::protocol::job::SealForm;
 
 /// The secret and the random values of a seal. The node that seals draws nonce and data key anew for each seal.
 #[derive(Clone, Debug)]

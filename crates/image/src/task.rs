@@ -1,7 +1,8 @@
 //! What a node can do with a picture.
 
-use crate::header::Terms;
 use image_cloud_base::protocol::job::{Label, SealForm};
+
+use crate::header::Terms;
 
 /// What is to be done with the image.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,11 +1,12 @@
 //! Opens sealed files, and reads the parts of them that need no key.
 
 use aws_lc_rs::aead::Aad;
+use image_cloud_base::protocol::job::SealForm;
 use serde::Serialize;
 
 use crate::carrier::LAYOUT_CHUNK;
 use crate::carrier::read::{Container, is_intact};
-use crate::cover::recognise::shows_banner;
+use crate::cover::detect::shows_banner;
 use crate::error::ImageError;
 use crate::format::Format;
 use crate::header::{DataKey, Header, PUBLIC_BYTES, PublicPart, TAG_BYTES, Terms, Wrap};
@@ -13,7 +14,6 @@ use crate::keys::{ClusterKey, KeyRing};
 use crate::limits::Limits;
 use crate::png::{Chunks, SIGNATURE};
 use crate::seal::file_name;
-use image_cloud_base::protocol::job::SealForm;
 
 /// The content of an opened seal.
 #[derive(Clone, Debug, PartialEq, Eq)]

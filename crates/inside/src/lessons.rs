@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::run::{Kind, Run};
+use crate::playback::{Kind, Run};
 use crate::script::{Act, Script, VERSION};
 
 /// A lesson with its run.
@@ -66,7 +66,7 @@ fn step(run: &Run, kind: Kind, text: &str) -> usize {
 }
 
 fn play(script: Script) -> Run {
-    crate::run::play(script).expect("the runs of the lessons are tested")
+    crate::playback::play(script).expect("the runs of the lessons are tested")
 }
 
 /// All lessons, played anew.
@@ -200,13 +200,13 @@ mod tests {
     /// `demo lesson inside` brings the lessons along as a file. It must show what the rules do today.
     #[test]
     fn the_saved_lessons_are_those_of_today() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../src/demo/lesson/inside.html");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/demo/src/lesson/inside.html");
         let is_same = std::fs::read_to_string(path).unwrap() == crate::page::saved().unwrap();
-        assert!(is_same, "write it anew: cargo run -p inside -- --write src/demo/lesson/inside.html");
+        assert!(is_same, "write it anew: cargo run -p inside -- --write crates/demo/src/lesson/inside.html");
     }
 
     use super::*;
-    use crate::run::states;
+    use crate::playback::states;
 
     #[test]
     fn the_least_busy_node_leads_and_a_lost_vote_costs_a_second() {

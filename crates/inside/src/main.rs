@@ -3,11 +3,11 @@
 //! The rules of the election and Raft are those of real nodes. Network, disk and clock are simulated (`crates/sim`), so that they can be
 //! stopped, and a message can be lost on purpose.
 
+mod describe;
 mod lessons;
 mod page;
-mod run;
+mod playback;
 mod script;
-mod words;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

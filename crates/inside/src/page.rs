@@ -3,15 +3,15 @@
 use std::io;
 
 use actix_web::{HttpResponse, web};
-use image_cloud::pages::{Files, Page};
+use image_cloud_client::web::{Files, Page};
 
 use crate::lessons;
-use crate::run::play;
+use crate::playback::play;
 use crate::script::Script;
 
 const HTML: &str = include_str!("page/page.html");
-const STYLE: &str = concat!(include_str!("../../client/src/pages/common.css"), include_str!("page/style.css"));
-const SCRIPT: &str = concat!(include_str!("../../client/src/pages/common.js"), include_str!("page/script.js"));
+const STYLE: &str = concat!(include_str!("../../client/src/web/common.css"), include_str!("page/style.css"));
+const SCRIPT: &str = concat!(include_str!("../../client/src/web/common.js"), include_str!("page/script.js"));
 
 /// Serves the page on loopback until dropped.
 ///
@@ -52,6 +52,6 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn every_route_requires_the_access_code() {
         let page = super::open(0).unwrap();
-        testkit::pages::assert_routes_require_code(&page.address, include_str!("page.rs")).await;
+        testkit::web::assert_routes_require_code(&page.address, include_str!("page.rs")).await;
     }
 }

@@ -3,12 +3,13 @@
 #[macro_use(verbose)]
 extern crate image_cloud_base;
 
-use image_cloud_base::{config, core, id, identity, protocol, scheduling, signals, time};
-use image_cloud_image as image;
-
+pub mod actor;
+pub mod admin;
 pub mod daemon;
 pub mod http;
-pub mod node;
+pub mod jobs;
 pub mod raft;
+pub mod services;
+pub mod state;
 pub mod transport;
-pub mod upkeep;
+pub mod upgrade;

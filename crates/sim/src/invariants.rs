@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use image_cloud_base::id::MemberId;
-use image_cloud_node::raft::machine::Applied;
+use image_cloud_node::raft::state_machine::Applied;
 use image_cloud_node::raft::types::{Entry, LogId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -209,7 +209,7 @@ fn log_matching(nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
 mod tests {
     use image_cloud_node::raft::types::Payload;
 
-    use super::super::world::{member, record};
+    use super::super::raft_cluster::{member, record};
     use super::*;
 
     fn entry(term: u64, index: u64, number: u64) -> Entry {

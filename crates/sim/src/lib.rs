@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a simulation fails by panicking")]
 
-pub mod callers;
+pub mod clients;
 pub mod disk;
 pub mod history;
 pub mod invariants;
-pub mod stage;
-pub mod world;
+pub mod node_cluster;
+pub mod raft_cluster;

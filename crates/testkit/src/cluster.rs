@@ -14,11 +14,11 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::{self, Batch, StateHash, Written};
 use image_cloud_base::protocol::membership::PEER_PORT_DISTANCE;
 use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::state_sync::FailCommand;
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
-use image_cloud_base::protocol::sync::FailCommand;
 use image_cloud_base::time::now;
-use image_cloud_client::client::{ClientError, Cluster};
 use image_cloud_client::runner::{Processes, free_place};
+use image_cloud_client::{ClientError, Cluster};
 use rustix::process::Signal;
 
 use crate::wait::{DEADLINE, wait_for};

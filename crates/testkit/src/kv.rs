@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{Batch, BatchOperation};
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_client::client::{ClientError, ClientSettings, Cluster};
+use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
 use crate::TestCluster;
 
@@ -45,9 +45,7 @@ pub fn id(number: u64) -> RequestId {
 
 pub fn code(error: &ClientError) -> Option<ProblemCode> {
     match error {
-        ClientError::Exchange { source: image_cloud_client::client::AttemptError::Refused(problem), .. } => {
-            Some(problem.code)
-        }
+        ClientError::Exchange { source: image_cloud_client::AttemptError::Refused(problem), .. } => Some(problem.code),
         _ => None,
     }
 }

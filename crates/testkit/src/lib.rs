@@ -2,28 +2,28 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
+mod cli_fixture;
 mod cluster;
 pub mod demo;
-pub mod home;
+pub mod empty_home;
 pub mod interposer;
 pub mod kv;
 pub mod linearizability;
-pub mod machines;
 pub mod membership;
+pub mod namespaces;
 pub mod nemesis;
-pub mod pages;
+pub mod p2p;
 pub mod paths;
-pub mod peers;
-pub mod people;
 pub mod runner;
 pub mod schema;
 pub mod share_link;
 pub mod single_raft;
-mod story;
+pub mod users;
 pub mod wait;
+pub mod web;
 
+pub use cli_fixture::Story;
 pub use cluster::{PATIENT, TestCluster, write};
-pub use story::Story;
 pub use wait::{DEADLINE, wait_for};
 
 /// Every stress test holds this lock: for writing if it measures time and needs the machine to itself, otherwise for reading.

@@ -7,17 +7,18 @@
 
 use std::time::Duration;
 
-use crate::TestCluster;
-use crate::nemesis::Nemesis;
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkAnswer, BulkRequest, Item, Written};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::time;
-use image_cloud_client::client::{AttemptError, ClientError, ClientSettings, Cluster, Consistency};
+use image_cloud_client::{AttemptError, ClientError, ClientSettings, Cluster, Consistency};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::history::{Answer, Call, NEVER, Question, Seen, Told, by_index};
+
+use crate::TestCluster;
+use crate::nemesis::Nemesis;
 
 const KEYS: usize = 8;
 const COUNTERS: usize = 2;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::{TestCluster, picture, wait_for};
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::SealForm;
 use image_cloud_base::protocol::kv::{Batch, BatchOperation};
 use image_cloud_base::protocol::membership::{MemberRole, Members};
 use image_cloud_base::time;
-use image_cloud_client::client::{ClientSettings, Cluster, Consistency, Job, Work};
+use image_cloud_client::{ClientSettings, Cluster, Consistency, Job, Work};
 use tokio::task::JoinHandle;
+
+use crate::{TestCluster, picture, wait_for};
 
 pub const WRITERS: u64 = 3;
 

@@ -6,8 +6,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{LinkSecret, SecondKey};
-use image_cloud_base::protocol::links::{LinkLook, LinkView, LinkViewRequest};
 use image_cloud_base::protocol::problem::Problem;
+use image_cloud_base::protocol::share_links::{LinkLook, LinkView, LinkViewRequest};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -4,16 +4,17 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use image_cloud_base::config::{with_build, with_home};
 
-use crate::exit::CommandError;
-use crate::output::Format;
-use crate::target::TargetArguments;
-use crate::{
-    album, backup, capacity, dashboard, decrypt, encrypt, events, fail, fetch, hash, heal, inbox, inspect, join, keys,
-    kv, label, lease, log, members, partition, picture_links, read_label, register, rights, send, serve, share, shell,
-    shutdown, slow, status, upgrade, users, view, views, whoami,
-};
-use image_cloud::config::{with_build, with_home};
+use crate::commands::cluster::{backup, dashboard, events, hash, log, members, shutdown, status, upgrade};
+use crate::commands::faults::{fail, heal, partition, slow};
+use crate::commands::images::{capacity, decrypt, encrypt, inspect, label, read_label, send};
+use crate::commands::sharing::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
+use crate::commands::users::{join, keys, manage, register, whoami};
+use crate::commands::{kv, shell};
+use crate::support::exit::{CommandError, Exit};
+use crate::support::output::Format;
+use crate::support::target::TargetArguments;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -90,11 +91,11 @@ pub enum Command {
     /// Give up the views that you have left
     Burn(rights::BurnArguments),
     /// Show who opened a picture when, and what was changed
-    Views(views::ViewsArguments),
+    Views(view_history::ViewsArguments),
     /// Show your pictures
-    Images(views::ImagesArguments),
+    Images(view_history::ImagesArguments),
     /// Check a picture's audit chain
-    Audit(views::AuditArguments),
+    Audit(view_history::AuditArguments),
     /// Pay views in advance, to spend them where no node answers
     Lease(lease::Arguments),
     /// Show what a locked picture tells to everyone
@@ -114,7 +115,7 @@ pub enum Command {
     /// Put pictures into an album, which people may see as a whole
     Album(album::Arguments),
     /// Show your links to pictures
-    Links(picture_links::Arguments),
+    Links(share_links::Arguments),
     /// Show the gallery in a browser, and hand out your offers
     Serve(serve::Arguments),
     /// Get the pictures that others offer you
@@ -137,11 +138,11 @@ pub enum Command {
     /// Show whose keys are used, and whether they count
     Whoami(whoami::Arguments),
     /// Show all users
-    Users(users::UsersArguments),
+    Users(manage::UsersArguments),
     /// Print a line with which somebody can join
-    Invite(users::InviteArguments),
+    Invite(manage::InviteArguments),
     /// Shut a user out for good
-    Expel(users::ExpelArguments),
+    Expel(manage::ExpelArguments),
     /// Make new keys, copy them, take them from elsewhere
     Keys(keys::Arguments),
     /// Set a key
@@ -228,16 +229,19 @@ impl Command {
             Command::Hash(arguments) => hash::hash(&arguments, target).await,
             Command::Backup(arguments) => backup::run(&arguments, target).await,
             Command::Upgrade(arguments) => upgrade::run(&arguments, target).await,
-            Command::Shell(arguments) => shell::piped(&arguments, target).await,
+            // `main` starts the shell itself, so this is a nested one.
+            Command::Shell(_) => {
+                Err(CommandError::new(Exit::Usage, "this is the shell already: type a command, such as `status`"))
+            }
             Command::Members(arguments) => members::run(&arguments, target).await,
             Command::Partition(arguments) => partition::run(&arguments, target).await,
             Command::Slow(arguments) => slow::run(&arguments, target).await,
             Command::Join(arguments) => join::run(&arguments, target).await,
             Command::Register(arguments) => register::run(&arguments, target).await,
             Command::Whoami(arguments) => whoami::run(&arguments, target).await,
-            Command::Users(arguments) => users::users(&arguments, target).await,
-            Command::Invite(arguments) => users::invite(&arguments, target).await,
-            Command::Expel(arguments) => users::expel(&arguments, target).await,
+            Command::Users(arguments) => manage::users(&arguments, target).await,
+            Command::Invite(arguments) => manage::invite(&arguments, target).await,
+            Command::Expel(arguments) => manage::expel(&arguments, target).await,
             Command::Keys(arguments) => keys::run(&arguments, target).await,
             Command::View(arguments) => view::run(&arguments, target).await,
             Command::Rights(arguments) => rights::rights(&arguments, target).await,
@@ -247,13 +251,13 @@ impl Command {
             Command::Expire(arguments) => rights::expire(&arguments, target).await,
             Command::Returns(arguments) => rights::returns(&arguments, target).await,
             Command::Burn(arguments) => rights::burn(&arguments, target).await,
-            Command::Views(arguments) => views::views(&arguments, target).await,
-            Command::Images(arguments) => views::images(&arguments, target).await,
-            Command::Audit(arguments) => views::audit(&arguments, target).await,
+            Command::Views(arguments) => view_history::views(&arguments, target).await,
+            Command::Images(arguments) => view_history::images(&arguments, target).await,
+            Command::Audit(arguments) => view_history::audit(&arguments, target).await,
             Command::Lease(arguments) => lease::run(&arguments, target).await,
             Command::Share(arguments) => share::run(arguments, target).await,
             Command::Album(arguments) => album::run(arguments, target).await,
-            Command::Links(arguments) => picture_links::run(&arguments, target).await,
+            Command::Links(arguments) => share_links::run(&arguments, target).await,
             Command::Serve(arguments) => serve::run(&arguments, target).await,
             Command::Fetch(arguments) => fetch::run(&arguments, target).await,
             Command::Request(arguments) => inbox::request(&arguments, target).await,

@@ -3,80 +3,22 @@
 //!
 //! A new command gets its file here, and its place in `args.rs`.
 
-mod album;
 mod args;
-mod backup;
-mod capacity;
-mod dashboard;
-mod decrypt;
-mod encrypt;
-mod events;
-mod exit;
-mod fail;
-mod fetch;
-mod files;
-mod hash;
-mod heal;
-mod identity;
-mod inbox;
-mod inspect;
-mod join;
-mod keys;
-mod kv;
-mod label;
-mod lease;
-mod letters;
-mod links;
-mod lock;
-mod log;
-mod members;
-mod output;
-mod partition;
-mod picture;
-mod picture_links;
-mod question;
-mod read_label;
-mod register;
-mod request;
-mod rights;
-mod sealed;
-mod send;
-mod serve;
-mod several;
-mod share;
-mod sharer;
+mod commands;
 mod shell;
-mod shutdown;
-mod slow;
-mod status;
-mod target;
-mod upgrade;
-mod users;
-mod view;
-mod views;
-mod whoami;
-mod whose;
+mod support;
 
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use args::{Cli, Command};
-use exit::{CommandError, Exit};
-
-/// How long a command may clean up after a signal.
-const TIME_TO_END: Duration = Duration::from_millis(300);
-/// How long `client serve` may take after a signal, once [`IS_SERVING`] is set: it must also tell the cluster that it ends.
-const TIME_TO_LEAVE: Duration = Duration::from_secs(5);
-/// Whether the cluster knows that `client serve` hands out pictures here.
-static IS_SERVING: AtomicBool = AtomicBool::new(false);
+use support::exit::{CommandError, Exit};
+use support::signals::{end_if_blocked, watch};
 
 fn main() -> ExitCode {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("error")).init();
-    image_cloud::config::secrets::leave_no_core_dump();
+    image_cloud_base::config::secrets::leave_no_core_dump();
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
@@ -101,32 +43,6 @@ fn main() -> ExitCode {
     }
 }
 
-/// Ends the program if a signal has not ended it in time. A command that blocks its thread cannot react to signals: it may be asking for a
-/// passphrase, or writing to a pipe that nobody reads.
-async fn end_if_blocked(mut interrupt: Signal, mut terminate: Signal) {
-    let exit = tokio::select! {
-        _ = interrupt.recv() => Exit::Interrupted,
-        _ = terminate.recv() => Exit::Terminated,
-    };
-    tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { TIME_TO_LEAVE } else { TIME_TO_END }).await;
-    // The passphrase prompt may have turned the echo off.
-    turn_echo_on();
-    std::process::exit(exit as i32);
-}
-
-fn turn_echo_on() {
-    let Ok(terminal) = std::fs::File::open("/dev/tty") else { return };
-    if let Ok(mut settings) = tcgetattr(&terminal) {
-        settings.local_modes |= LocalModes::ECHO;
-        // Best effort: without a terminal there is no echo.
-        let _ = tcsetattr(&terminal, OptionalActions::Now, &settings);
-    }
-}
-
-fn watch(kind: SignalKind) -> Result<Signal, CommandError> {
-    signal(kind).map_err(|error| CommandError::new(Exit::Failed, format!("cannot watch for signals: {error}")))
-}
-
 async fn until_interrupted(cli: Cli) -> Result<(), CommandError> {
     if let Command::Shell(arguments) = &cli.command
         && shell::is_typed()
@@ -145,8 +61,14 @@ async fn until_interrupted(cli: Cli) -> Result<(), CommandError> {
         Command::Invite(invite) => invite.name.is_some(),
         _ => false,
     };
+    let command = async {
+        match cli.command {
+            Command::Shell(arguments) => shell::piped(&arguments, &cli.target).await,
+            command => command.run(&cli.target).await,
+        }
+    };
     tokio::select! {
-        result = cli.command.run(&cli.target) => result,
+        result = command => result,
         _ = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
             true => Ok(()),
             false => Err(CommandError::quiet(Exit::Interrupted)),

@@ -8,27 +8,15 @@ use std::io::{self, BufRead, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use crate::commands::shell::Arguments;
+
 pub use terminal::typed;
 
-use crate::args::{self, Command};
-use crate::exit::{CommandError, Exit};
-use crate::identity::UserArguments;
-use crate::output::Format;
-use crate::target::TargetArguments;
-
-#[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client shell
-  client shell --nodes 10.0.0.1,10.0.0.2 --user alice     for all its commands
-  printf 'set a 1\\nget a\\n' | client shell
-
-Takes the commands of `client`, with or without that word. Tab completes them, Ctrl-C ends the one that runs, Ctrl-D ends the shell. Of piped \
-input each line is a command; the exit code is that of the last one that failed.")]
-pub struct Arguments {
-    #[command(flatten)]
-    user: UserArguments,
-}
+use crate::args;
+use crate::support::exit::{CommandError, Exit};
+use crate::support::identity::UserArguments;
+use crate::support::output::Format;
+use crate::support::target::TargetArguments;
 
 /// Whether a person uses the shell at a terminal.
 pub fn is_typed() -> bool {
@@ -126,12 +114,7 @@ impl Shell {
             }
         };
         let format = cli.format;
-        let result = match cli.command {
-            Command::Shell(_) => {
-                Err(CommandError::new(Exit::Usage, "this is the shell already: type a command, such as `status`"))
-            }
-            _ => Box::pin(cli.command.run(&cli.target)).await,
-        };
+        let result = Box::pin(cli.command.run(&cli.target)).await;
         result.map_or_else(|error| fail(error, format), |()| Outcome::Done)
     }
 }
@@ -158,7 +141,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::Cli;
+    use crate::args::{Cli, Command};
 
     #[test]
     fn lines_are_split_into_words_as_in_sh() {

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use image_cloud::client::observe::LogTable;
-use image_cloud::config::terminal_width;
-use image_cloud::protocol::log::ENTRIES_LIMIT;
-use image_cloud::protocol::typed::whole;
-use image_cloud::upkeep::NodeError;
-use image_cloud::upkeep::data_dir::DataDir;
+use image_cloud_base::protocol::log_tail::ENTRIES_LIMIT;
+use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::units::parse::whole;
+use image_cloud_client::observe::LogTable;
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::admin::data_dir::DataDir;
 
 #[derive(clap::Args)]
 #[command(before_help = "\

@@ -1,9 +1,10 @@
 //! `cloud-node`: runs one node or all nodes of this machine, and looks after their data.
 
-mod given;
-mod home;
+mod env_args;
+mod lan;
 mod log;
 mod node;
+mod node_args;
 mod restore;
 mod settings;
 mod up;
@@ -13,14 +14,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
-use image_cloud::config::secrets::bundles::Occasion;
-use image_cloud::config::{ClusterConfig, ConfiguredNode, parse_as};
-use image_cloud::daemon::init_logging;
-use image_cloud::id::KeyId;
-use image_cloud::runner::Chosen;
-use image_cloud::upkeep::key_command::{self, KeyPlace};
-use image_cloud::upkeep::reset::{reset, reset_all};
-use image_cloud::upkeep::{NodeError, init};
+use image_cloud_base::config::secrets::bundles::Occasion;
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_as};
+use image_cloud_base::id::KeyId;
+use image_cloud_client::runner::Chosen;
+use image_cloud_node::admin::key_command::{self, KeyPlace};
+use image_cloud_node::admin::reset::{reset, reset_all};
+use image_cloud_node::admin::{NodeError, init};
+use image_cloud_node::daemon::init_logging;
+
 use up::Which;
 
 #[cfg(feature = "dist")]
@@ -63,7 +65,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    node: node::NodeArguments,
+    node: node_args::NodeArguments,
 }
 
 #[derive(Subcommand)]
@@ -224,7 +226,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
         }
         (Some(Command::Log(arguments)), _) => log::log(arguments).map(|text| say(&text)),
         (Some(Command::Openapi), _) => {
-            say(&(image_cloud::http::openapi_json() + "\n"));
+            say(&(image_cloud_node::http::openapi_json() + "\n"));
             Ok(())
         }
         (Some(Command::Config(arguments)), _) => {
@@ -244,7 +246,7 @@ fn say(text: &str) {
 }
 
 fn main() -> ExitCode {
-    let (arguments, matches): (Arguments, _) = parse_as(given::command(Arguments::command()));
+    let (arguments, matches): (Arguments, _) = parse_as(env_args::command(Arguments::command()));
     // A node initialises its logging itself, once it knows the configured level.
     if !matches!(arguments.command, None | Some(Command::Config(_))) {
         init_logging(None);

@@ -1,71 +1,16 @@
 //! `cloud-node N`: merges arguments, variables and the configuration file into the options of a node, and runs it.
 
-use std::path::PathBuf;
-
 use clap::ArgMatches;
-use image_cloud::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTls, StrategyName};
-use image_cloud::core::election::FirstStart;
-use image_cloud::daemon::NodeOptions;
-use image_cloud::id::NodeId;
-use image_cloud::protocol::address::Address;
-use image_cloud::protocol::membership::Place;
-use image_cloud::upkeep::NodeError;
+use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTls};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_core::election::FirstStart;
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::daemon::NodeOptions;
 
-use crate::given::Given;
-use crate::home::HomeArgument;
-
-#[derive(Clone, clap::Args)]
-pub struct NodeArguments {
-    /// Which node of the configuration this is
-    pub node: Option<NodeId>,
-    /// The configuration file [default: config/cluster.toml, else cluster.toml here or beside the directory of --secrets]
-    #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Address for people and programs (HTTP)
-    #[arg(long, env = "CLOUD_LISTEN", value_name = "HOST:PORT")]
-    pub listen: Option<Address>,
-    /// Address for the other nodes [default: the HTTP port + 1000]
-    #[arg(long, env = "CLOUD_PEER_LISTEN", value_name = "HOST:PORT")]
-    peer_listen: Option<Address>,
-    /// Directory of logs and secrets [default: data]
-    #[arg(long, env = "CLOUD_DATA", value_name = "DIR")]
-    data: Option<PathBuf>,
-    /// This node's bundle from `cloud-node init`; without it the nodes of one machine make their own secrets in data/cluster
-    #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
-    secrets: Option<PathBuf>,
-    /// HTTP without TLS, for a proxy with TLS on this machine; every call needs the admin token
-    #[arg(long, env = "CLOUD_INSECURE_HTTP")]
-    insecure_http: bool,
-    /// How a coordinator is found
-    #[arg(long, env = "CLOUD_STRATEGY", value_enum)]
-    strategy: Option<StrategyName>,
-    /// Image workers; 0 means one per core
-    #[arg(long, env = "CLOUD_WORKERS", value_name = "N")]
-    workers: Option<u32>,
-    /// Make every job last at least this many milliseconds
-    #[arg(long, env = "CLOUD_SIMULATED_DELAY_MS", value_name = "MS")]
-    simulated_delay: Option<u64>,
-    #[command(flatten)]
-    home: HomeArgument,
-    /// Simulate random failures (by default 20 % every 30 s, for 10 to 20 s)
-    #[arg(long, env = "CLOUD_FAILURES")]
-    failures: bool,
-    /// A picture of your own in place of the Access Denied banner
-    #[arg(long, env = "CLOUD_COVER", value_name = "FILE")]
-    cover: Option<PathBuf>,
-    /// First start only, one node only: begin with the majority that answers
-    #[arg(long)]
-    bootstrap: bool,
-    /// With an empty directory: wait until `client members add` or `replace` takes this node in; a node outside the configuration needs --listen
-    #[arg(long, conflicts_with = "bootstrap")]
-    join: bool,
-    /// Seed of jitter and random failures [default: drawn and logged]
-    #[arg(long, env = "CLOUD_SEED", value_name = "N")]
-    seed: Option<u64>,
-    /// Stop when standard input ends: for nodes whose parent may die
-    #[arg(long, hide = true)]
-    with_parent: bool,
-}
+use crate::env_args::Given;
+use crate::node_args::NodeArguments;
 
 /// The arguments that override a setting of all nodes, each with the key of its setting. `cloud-node config` names the argument as the
 /// setting's origin.
@@ -88,7 +33,7 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeEr
     if let Some(variables) = &given.variables {
         log::info!("node {id}: configured by {variables}");
     }
-    image_cloud::daemon::run(options)
+    image_cloud_node::daemon::run(options)
 }
 
 /// Merges the configuration file, the variables and the arguments into the options of node `id`.
@@ -128,7 +73,7 @@ pub fn options(id: NodeId, given: &Given) -> Result<NodeOptions, NodeError> {
         reachable_address(&own.http, &configured.http),
         reachable_address(&own.peer_address(), &configured.peer_address()),
     );
-    let seed = arguments.seed.unwrap_or_else(image_cloud::time::unix_millis);
+    let seed = arguments.seed.unwrap_or_else(image_cloud_base::time::unix_millis);
     let first_start = match (arguments.join, arguments.bootstrap) {
         (true, _) => FirstStart::Never,
         (false, true) => FirstStart::Majority,

@@ -5,16 +5,16 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud::client::calls::Living;
-use image_cloud::client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
-use image_cloud::config::ClusterConfig;
-use image_cloud::config::secrets::{ADMIN_TOKEN_FILE, is_bundle};
-use image_cloud::id::NodeId;
-use image_cloud::protocol::membership::Place;
-use image_cloud::runner::Chosen;
-use image_cloud::upkeep::NodeError;
-use image_cloud::upkeep::restore::{SoleMember, rehearse};
-use image_cloud::upkeep::restore_error::SoleMemberError;
+use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, is_bundle};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_client::api::Living;
+use image_cloud_client::runner::Chosen;
+use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::admin::restore::{SoleMember, rehearse};
+use image_cloud_node::admin::restore_error::SoleMemberError;
 
 use crate::up::PlaceArguments;
 

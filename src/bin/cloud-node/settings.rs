@@ -2,12 +2,12 @@
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory};
-use image_cloud::config;
-use image_cloud::upkeep::NodeError;
+use image_cloud_base::config;
+use image_cloud_node::admin::NodeError;
 
-use crate::Arguments;
-use crate::given::Given;
-use crate::node::{self, NodeArguments};
+use crate::env_args::Given;
+use crate::node_args::NodeArguments;
+use crate::{Arguments, node};
 
 #[derive(clap::Args)]
 #[command(before_help = "\

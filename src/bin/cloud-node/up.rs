@@ -12,23 +12,23 @@ use std::time::Duration;
 
 use clap::value_parser;
 use futures::future::join_all;
-use image_cloud::client::observe::Overview;
-use image_cloud::client::{AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
-use image_cloud::config::secrets::{CertificateFault, SecretsError};
-use image_cloud::config::variables::NODE_ID;
-use image_cloud::daemon::home_addresses;
-use image_cloud::id::NodeId;
-use image_cloud::protocol::typed::duration;
-use image_cloud::runner::control::{self, Control, Request};
-use image_cloud::runner::{BoundedFile, Chosen, Log, Plan, Runner, RunnerError};
-use image_cloud::signals::StopSignals;
-use image_cloud::time::now;
-use image_cloud::upkeep::NodeError;
+use image_cloud_base::config::env::NODE_ID;
+use image_cloud_base::config::secrets::{CertificateFault, SecretsError};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::signals::StopSignals;
+use image_cloud_base::time::now;
+use image_cloud_base::units::parse::duration;
+use image_cloud_client::observe::Overview;
+use image_cloud_client::runner::control_socket::{self, Control, Request};
+use image_cloud_client::runner::{BoundedFile, Chosen, Log, Plan, Runner, RunnerError};
+use image_cloud_client::{AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::daemon::home_addresses;
 use tokio::runtime;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
 
-use crate::home::{self, HomeArgument, in_words};
+use crate::lan::{self, HomeArgument, in_words};
 
 /// Exit code if a part of the request could not be done.
 const FAILED: u8 = 1;
@@ -203,14 +203,14 @@ pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
         // If a runner is here already, it starts the nodes.
         if let Some(is_done) = ask_runner(&chosen.directory(), &Request::Start(nodes.clone())).await? {
             if let Some(home) = &home {
-                if !home::is_served(&chosen, home) {
+                if !lan::is_served(&chosen, home) {
                     eprintln!(
                         "these nodes do not serve {}: stop them with `cloud-node down`, then start them with --home",
                         in_words(home)
                     );
                     return Ok(FAILED);
                 }
-                home::advice(&chosen, Some(home)).iter().for_each(|advice| eprintln!("{advice}"));
+                lan::advice(&chosen, Some(home)).iter().for_each(|advice| eprintln!("{advice}"));
             }
             print_next_commands();
             return Ok(if is_done { 0 } else { NOT_READY });
@@ -287,7 +287,7 @@ async fn run(
         };
         let (is_success, ()) = tokio::join!(starting, printing);
         if is_success {
-            home::advice(&chosen, home).iter().flat_map(|advice| advice.lines()).for_each(|line| log.say(line));
+            lan::advice(&chosen, home).iter().flat_map(|advice| advice.lines()).for_each(|line| log.say(line));
             log.say("`client status` shows the cluster; Ctrl-C stops the nodes");
         }
         std::future::pending().await
@@ -350,7 +350,7 @@ async fn detach(
     nodes: Vec<NodeId>,
     home: Option<&[IpAddr]>,
 ) -> Result<u8, RunnerError> {
-    image_cloud::config::create_directory(&chosen.directory()).map_err(|source| log_error(chosen, source))?;
+    image_cloud_base::fs::create_directory(&chosen.directory()).map_err(|source| log_error(chosen, source))?;
     let log =
         File::options().create(true).append(true).open(log_path(chosen)).map_err(|source| log_error(chosen, source))?;
     let mut command = Command::new(std::env::current_exe()?);
@@ -376,7 +376,7 @@ async fn detach(
     };
     print_moves(chosen, &nodes).await?;
     eprintln!("log: {}", log_path(chosen).display());
-    home::advice(chosen, home).iter().for_each(|advice| eprintln!("{advice}"));
+    lan::advice(chosen, home).iter().for_each(|advice| eprintln!("{advice}"));
     print_next_commands();
     Ok(if is_done { 0 } else { NOT_READY })
 }
@@ -438,7 +438,7 @@ fn majority_warning(chosen: &Chosen, nodes: Option<&[NodeId]>) -> Result<Option<
 
 /// Sends a request to the runner of a directory, and prints its answer. Returns whether all was done; `None` if there is no runner.
 async fn ask_runner(directory: &Path, request: &Request) -> Result<Option<bool>, RunnerError> {
-    let asked = control::ask(directory, request, |line| eprintln!("{line}")).await;
+    let asked = control_socket::ask(directory, request, |line| eprintln!("{line}")).await;
     asked.map_err(|source| RunnerError::File { path: directory.to_owned(), source })
 }
 
@@ -448,7 +448,7 @@ fn ask(place: &PlaceArguments, request: &Request, without_runner: u8) -> Result<
         match ask_runner(&directory, request).await? {
             Some(is_done) => {
                 if *request == Request::Stop(None) {
-                    control::ended(&directory).await;
+                    control_socket::ended(&directory).await;
                 }
                 Ok(if is_done { 0 } else { FAILED })
             }
@@ -498,7 +498,7 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
         // Best effort: without a runner there is no state of the processes to show.
-        let _ = timeout(Duration::from_secs(1), control::ask(&chosen.directory(), &Request::Status, note)).await;
+        let _ = timeout(Duration::from_secs(1), control_socket::ask(&chosen.directory(), &Request::Status, note)).await;
         let (mut missing, mut is_one_unreachable) = (Vec::new(), false);
         for node in nodes {
             let state = match (cluster.ready_for_store(node).await, processes.get(&node)) {

@@ -1,7 +1,7 @@
 //! The client library against fake nodes. The name of each test is the promise that it keeps.
 
-mod fake;
-mod program;
+mod cli;
+mod fake_node;
 mod shell;
 
 use std::collections::BTreeSet;
@@ -10,19 +10,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fake::{Announcing, FakeNode, Uploading, finished};
 use futures::future::join_all;
-use image_cloud::client::{
+use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, Changed};
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time::now;
+use image_cloud_client::{
     Answer, AttemptError, ClientError, ClientSettings, Cluster, Consistency, FailTarget, Job, NodeAddress, PlacedBy,
     Work,
 };
-use image_cloud::id::{NodeId, RequestId};
-use image_cloud::protocol::job::{Label, SealForm};
-use image_cloud::protocol::kv::{Batch, BatchOperation, Changed};
-use image_cloud::protocol::problem::{Problem, ProblemCode};
-use image_cloud::protocol::status::NodeState;
-use image_cloud::time::now;
 use testkit::wait::{DEADLINE, wait_for};
+
+use fake_node::{Announcing, FakeNode, Uploading, finished};
 
 const SEED: u64 = 42;
 

@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use super::fake::{FakeNode, finished};
-use super::program::client;
+use super::cli::client;
+use super::fake_node::{FakeNode, finished};
 
 /// Pipes these lines into the shell. Returns exit code, stdout and stderr.
 fn pipe(node: &FakeNode, directory: &std::path::Path, lines: &str) -> (i32, String, String) {

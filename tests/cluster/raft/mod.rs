@@ -8,17 +8,18 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use self::harness::{Cluster, DEADLINE, LEASE, WAITING_WRITES, eventually, heartbeat, wait_for};
 use futures::future::join_all;
 use futures::poll;
-use image_cloud::core::liveness::ProbeOutcome;
-use image_cloud::id::{NodeId, RequestId, Term};
-use image_cloud::protocol::election::{Campaign, ElectionMessage, RoundId};
-use image_cloud::protocol::ledger::{KvOperation, KvResult, Write as LedgerWrite};
-use image_cloud::protocol::status::Leadership;
-use image_cloud::protocol::sync::StateSync;
-use image_cloud::raft::{CampaignError, HandOverError, ProposeError, RaftNode};
-use image_cloud::transport::{CallError, probe};
+use image_cloud_base::id::{NodeId, RequestId, Term};
+use image_cloud_base::protocol::election::{Campaign, ElectionMessage, RoundId};
+use image_cloud_base::protocol::ledger::{KvOperation, KvResult, Write as LedgerWrite};
+use image_cloud_base::protocol::state_sync::StateSync;
+use image_cloud_base::protocol::status::Leadership;
+use image_cloud_core::failure_detector::ProbeOutcome;
+use image_cloud_node::raft::{CampaignError, HandOverError, ProposeError, RaftNode};
+use image_cloud_node::transport::{CallError, probe};
+
+use self::harness::{Cluster, DEADLINE, LEASE, WAITING_WRITES, eventually, heartbeat, wait_for};
 
 /// Campaigns as the election core does: again after every refusal, until the node leads. An election that has begun (the term shows it)
 /// gets its time, because another one would cost one more term.

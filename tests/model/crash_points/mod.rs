@@ -20,11 +20,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use disk::{Disk, Fate, Files, is_blank};
-use model::{Mark, Possible};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+
+use disk::{Disk, Fate, Files, is_blank};
+use model::{Mark, Possible};
 use recording::Event;
 
 const ROOT: &str = "CRASH_POINTS_ROOT";
@@ -123,7 +124,7 @@ impl Known {
                 let (mut store, _, log, _) = script::open(root).await.unwrap();
                 let next = log.last().map_or(0, |id| id.1 + 1);
                 let term = log.vote.max(log.last().map(|id| id.0)).unwrap_or(0) + 1;
-                store.save_vote(&image_cloud::raft::types::Vote::new(term, script::member())).await.unwrap();
+                store.save_vote(&image_cloud_node::raft::types::Vote::new(term, script::member())).await.unwrap();
                 store.blocking_append([script::entry((term, next))]).await.unwrap();
                 drop(store);
                 let (_, _, log, _) = script::open(root).await.unwrap();

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud::id::RequestId;
-use image_cloud::protocol::ledger::{KvOperation, Write};
-use image_cloud::raft::log_store::LogStore;
-use image_cloud::raft::machine::Machine;
-use image_cloud::raft::snapshot::FileSnapshots;
-use image_cloud::raft::{RaftNode, RaftSettings};
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::ledger::{KvOperation, Write};
+use image_cloud_node::raft::log_store::LogStore;
+use image_cloud_node::raft::snapshot::FileSnapshots;
+use image_cloud_node::raft::state_machine::Machine;
+use image_cloud_node::raft::{RaftNode, RaftSettings};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
+use testkit::single_raft;
 
 use super::script::{Marks, SEGMENT_BYTES, member};
-use testkit::single_raft;
 
 /// The directories that must exist beforehand.
 pub const DIRECTORIES: [&str; 2] = ["raft/log", "raft/snapshot"];

@@ -6,9 +6,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use image_cloud::client::keys::{Identity, KeyStore};
-use image_cloud::config::secrets::{self, CLUSTER_KEY_FILE, Passphrase, SecretsError, key_ring, read_cluster_keys};
-use image_cloud::id::{ClusterId, NodeId};
+use image_cloud_base::config::secrets::{
+    self, CLUSTER_KEY_FILE, Passphrase, SecretsError, key_ring, read_cluster_keys,
+};
+use image_cloud_base::id::{ClusterId, NodeId};
+use image_cloud_client::keystore::{Identity, KeyStore};
 
 use super::script::Marks;
 

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud::core::election::{Effect, Election, Input};
-use image_cloud::id::Term;
-use image_cloud::protocol::election::{Campaign, ElectionMessage, Finding, RoundId, Standing};
-use image_cloud::protocol::status::Leadership;
+use image_cloud_base::id::Term;
+use image_cloud_base::protocol::election::{Campaign, ElectionMessage, Finding, RoundId, Standing};
+use image_cloud_base::protocol::status::Leadership;
+use image_cloud_core::election::{Effect, Election, Input};
 
 use super::raft::{Raft, leader_of};
 use super::world::{BACK_OFF_STEPS, NODES, ROUND_STEPS, index, node};

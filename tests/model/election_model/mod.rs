@@ -11,7 +11,7 @@ mod world;
 
 use std::time::{Duration, Instant};
 
-use image_cloud::core::election::Rule;
+use image_cloud_core::election::Rule;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use history::{Promise, Sight};

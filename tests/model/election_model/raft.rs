@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud::core::election::RaftView;
-use image_cloud::id::{LogPosition, NodeId, Term};
-use image_cloud::protocol::election::Campaign;
+use image_cloud_base::id::{LogPosition, NodeId, Term};
+use image_cloud_base::protocol::election::Campaign;
+use image_cloud_core::election::RaftView;
 
 use super::world::{NODES, member, members, node};
 

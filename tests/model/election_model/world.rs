@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud::core::election::{Effect, Election, Input, RaftView, Rule, Settings};
-use image_cloud::id::{Incarnation, Load, LogPosition, MemberId, NodeId, Term};
-use image_cloud::protocol::election::{Campaign, Cause, ElectionMessage, Finding, Heartbeat};
-use image_cloud::protocol::status::NodeState;
-use image_cloud::time::Moment;
+use image_cloud_base::id::{Incarnation, Load, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::protocol::election::{Campaign, Cause, ElectionMessage, Finding, Heartbeat};
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time::Moment;
+use image_cloud_core::election::{Effect, Election, Input, RaftView, Rule, Settings};
 use stateright::{Model, Property};
 
 use super::hashed::Hashed;

@@ -1,6 +1,6 @@
 //! Long histories under the nemesis, on three and five nodes.
 
-use image_cloud::time;
+use image_cloud_base::time;
 
 /// The answers of a cluster whose nodes are killed, paused and partitioned are those of a single store, in an order that respects time.
 /// Afterwards all replicas are equal.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use image_cloud::protocol::kv::route;
-use image_cloud::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::kv::route;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use testkit::TestCluster;
 
 /// Of ten times the writes that may wait, the surplus is refused at once, with its own error code. The writes that were taken are answered.

@@ -5,12 +5,11 @@ use std::fs;
 
 use futures::join;
 use serde_json::Value;
+use testkit::web::ServedPage;
+use testkit::{Story, picture, wait_for};
 use thirtyfour::prelude::*;
 
 use super::Browser;
-use testkit::Story;
-use testkit::pages::ServedPage;
-use testkit::{picture, wait_for};
 
 /// All cases share one cluster and one browser: these take longer to start than most cases take.
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use thirtyfour::prelude::*;
 use super::Browser;
 
 async fn open(browser: &Browser, query: &str) {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/demo/lesson/inside.html");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/demo/src/lesson/inside.html");
     browser.goto(format!("file://{file}?{query}")).await.unwrap();
 }
 

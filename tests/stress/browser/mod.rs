@@ -1,8 +1,8 @@
 //! A headless browser, as wide as a phone, which uses the pages as people do.
 
+mod dashboard;
 mod gallery;
 mod inside;
-mod live;
 mod share_page;
 
 use std::fs;
@@ -11,17 +11,16 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use image_cloud::pages::{Files, Page};
-use image_cloud::time::now;
+use image_cloud_base::time::now;
+use image_cloud_client::web::{Files, Page};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::DEADLINE;
 use thirtyfour::prelude::*;
 use thirtyfour::stringmatch::StringMatch;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
-
-use testkit::DEADLINE;
 
 /// How often a page is looked at for what it should show.
 const LOOK: Duration = Duration::from_millis(50);
@@ -177,9 +176,9 @@ impl Browser {
 const FILES: Files = Files {
     html: "<!doctype html><meta name=viewport content='width=device-width'><link rel=stylesheet href=style.css>\
            <button>Ask</button><p></p><script type=module src=script.js></script>",
-    style: include_str!("../../../crates/client/src/pages/common.css"),
+    style: include_str!("../../../crates/client/src/web/common.css"),
     script: concat!(
-        include_str!("../../../crates/client/src/pages/common.js"),
+        include_str!("../../../crates/client/src/web/common.js"),
         "document.querySelector('button').addEventListener('click', async () => {
            document.querySelector('p').append(await (await call('width')).text(), ` and ${innerWidth} pixels`);
          });"

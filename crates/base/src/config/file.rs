@@ -8,14 +8,14 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::home::from_home;
 use super::http::HttpRules;
-use super::numbers::{
-    ElectionNumbers, FailureNumbers, JobNumbers, LimitNumbers, LinkNumbers, LogNumbers, RecoveryNumbers,
-};
 use super::origins::{DEFAULT, Origins};
 use super::secrets::{self, NodeSecrets, SecretsError};
-use super::{text, timings, toml_errors};
+use super::sections::{
+    ElectionNumbers, FailureNumbers, JobNumbers, LimitNumbers, LinkNumbers, LogNumbers, RecoveryNumbers,
+};
+use super::tilde::from_home;
+use super::{legacy_defaults, text_encoding, toml_errors};
 use crate::id::NodeId;
 use crate::protocol::address::Address;
 use crate::protocol::membership::{self, Place};
@@ -163,12 +163,12 @@ impl ClusterConfig {
         let Some(path) = file_to_read(named) else { return Ok(ClusterConfig::default()) };
         let file = std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
-        let text = text::decode(&file).map_err(|error| invalid(error.to_string()))?;
+        let text = text_encoding::decode(&file).map_err(|error| invalid(error.to_string()))?;
         let file = toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
         let value_error_message = |error| invalid(toml_errors::value_error_message(&text, &error));
         // Parses the text first, and the table of chosen settings afterwards, because only an error in the text has a line number.
         toml::from_str::<ClusterConfig>(&text).map_err(value_error_message)?;
-        let chosen = timings::chosen(file);
+        let chosen = legacy_defaults::chosen(file);
         let origins = Origins::of_file(path, &chosen);
         let mut config: ClusterConfig = chosen.try_into().map_err(value_error_message)?;
         config.origins = origins;
@@ -191,7 +191,7 @@ impl ClusterConfig {
             Some(path) => {
                 let file = std::fs::read(path);
                 let file = file.map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-                let text = text::decode(&file).unwrap_or_default();
+                let text = text_encoding::decode(&file).unwrap_or_default();
                 toml::from_str(&text).unwrap_or_default()
             }
         };

@@ -16,7 +16,7 @@ use thiserror::Error;
 use crate::id::{ClusterId, KeyId, LogPosition, MemberId};
 use crate::protocol::codec::{self, SNAPSHOT_LIMIT_BYTES};
 use crate::protocol::membership::Place;
-use crate::protocol::words::count;
+use crate::units::format::count;
 
 /// Route of the backup.
 pub mod route {

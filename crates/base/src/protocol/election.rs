@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{Load, LogPosition, MemberId, NodeId};
-pub use crate::protocol::cause::Cause;
+pub use crate::protocol::election_cause::Cause;
 use crate::protocol::status::{Leadership, NodeState};
 
 /// Sent to every peer, every 20 ms by default, on a connection of its own.

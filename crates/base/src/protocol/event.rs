@@ -7,9 +7,9 @@ use utoipa::ToSchema;
 
 use crate::id::{NodeId, Term};
 use crate::protocol::election::{Cause, ElectionResult};
-use crate::protocol::fault::{self, LinkFault};
+use crate::protocol::network_faults::{self, LinkFault};
 use crate::protocol::status::{Leadership, NodeState};
-use crate::protocol::words::count;
+use crate::units::format::count;
 
 /// One event of one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -163,7 +163,7 @@ impl fmt::Display for EventKind {
             EventKind::Recovered { from: None, entries, took_ms } => {
                 write!(formatter, "went on alone: {} in {took_ms} ms", count(*entries, "entry", "entries"))
             }
-            EventKind::LinkFaults { faults } => formatter.write_str(&fault::in_words(faults)),
+            EventKind::LinkFaults { faults } => formatter.write_str(&network_faults::in_words(faults)),
             EventKind::PeerSilent { peer, for_ms } => {
                 write!(formatter, "node {peer} is silent: no heartbeat for {:.0} s", *for_ms as f64 / 1000.0)
             }

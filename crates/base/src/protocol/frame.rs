@@ -11,12 +11,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 use crate::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use crate::protocol::blobs::{KeptRequest, KeptResponse};
+use crate::protocol::cluster_version::Level;
 use crate::protocol::election::{ElectionMessage, Heartbeat};
-use crate::protocol::kept::{KeptRequest, KeptResponse};
-use crate::protocol::level::Level;
 use crate::protocol::membership::Introduction;
+use crate::protocol::state_sync::{StateSync, StateSyncResponse};
 use crate::protocol::status::OldCopy;
-use crate::protocol::sync::{StateSync, StateSyncResponse};
 
 /// The first four bytes of every connection, in both directions.
 pub const MAGIC: [u8; 4] = *b"ICNP";

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{RequestId, UserId};
-use crate::protocol::letters::{LetterAction, LetterCommand, LetterDone};
-use crate::protocol::links::{LinkAction, LinkCommand};
-pub use crate::protocol::refused::RefusedWhy;
+use crate::protocol::inbox::{LetterAction, LetterCommand, LetterDone};
+pub use crate::protocol::ledger_error::RefusedWhy;
 use crate::protocol::rights::{ImageAction, ImageCommand, ImageDone};
+use crate::protocol::share_links::{LinkAction, LinkCommand};
 use crate::protocol::user::{Signed, UserCommand};
 
 /// Milliseconds since 1970, set by the leader. Stamps never decrease along the log. The ledger itself reads no clock.

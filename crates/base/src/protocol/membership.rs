@@ -245,6 +245,21 @@ impl ChangeRequest {
     }
 }
 
+/// Explains the loss of a majority, and what the operator can do.
+pub fn without_majority(lost: &[NodeId], left: NodeId) -> String {
+    format!(
+        "a majority of the members has lost its data (node {}): nothing can be committed any more, so `client members replace` cannot help. \
+         If their latest data still exists, on old disks or from before a backup was restored, stop these nodes, put it back, and start \
+         them. Otherwise stop all nodes, and go on from one that still has its data: `cloud-node rescue {left}` says what would be left. Where \
+         none has, `cloud-node restore FILE NODE` goes on from a backup",
+        names(lost.iter().copied())
+    )
+}
+
+pub fn names(nodes: impl IntoIterator<Item = NodeId>) -> String {
+    nodes.into_iter().map(|node| node.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

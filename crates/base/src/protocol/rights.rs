@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ImageId, NodeId, RequestId, UserId};
-use crate::protocol::refused::RefusedWhy;
-pub use crate::protocol::refused::{MOST_RIGHTS, MOST_VIEWS};
+use crate::protocol::ledger_error::RefusedWhy;
+pub use crate::protocol::ledger_error::{MOST_RIGHTS, MOST_VIEWS};
 use crate::protocol::user::{Date, Signed};
 
 /// What the wrap of an image says about who may open it. Only a node that has opened the wrap writes this.

@@ -253,7 +253,7 @@ pub mod route {
 /// One line that says what is wrong.
 pub fn parse_rights(text: &str) -> Result<Vec<(String, u64)>, String> {
     use crate::protocol::rights::{MOST_RIGHTS, MOST_VIEWS};
-    use crate::protocol::typed::whole;
+    use crate::units::parse::whole;
     let mut rights: Vec<(String, u64)> = Vec::new();
     for part in text.split([',', ';']).map(str::trim).filter(|part| !part.is_empty()) {
         if rights.len() == MOST_RIGHTS {

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{Incarnation, Load, LogPosition, NodeId, Term};
-use crate::protocol::cause::Cause;
-use crate::protocol::fault::LinkFault;
-use crate::protocol::known::{if_known, known_items};
-use crate::protocol::level::Level;
+use crate::protocol::cluster_version::Level;
+use crate::protocol::election_cause::Cause;
+use crate::protocol::forward_compat::{if_known, known_items};
+use crate::protocol::network_faults::LinkFault;
 
 /// The life of a node: Active → Failed → Recovering → Active, and Stopping at the end. It starts in Recovering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]

@@ -9,9 +9,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use image_cloud_base::id::NodeId;
 use parking_lot::Mutex;
-
-use crate::id::NodeId;
 
 /// How many lines may wait to be written. Further ones are left out, and the log says how many.
 const MOST_WAITING_LINES: usize = 4096;
@@ -169,10 +168,10 @@ mod tests {
         let log = Log::to(BoundedFile::open(&path).unwrap()).unwrap();
         let text: String = (1..=20).map(|number| format!("line {number}\n")).collect();
         log.follow(NodeId(2), io::Cursor::new(text), None).unwrap();
-        let end = crate::time::now() + std::time::Duration::from_secs(30);
+        let end = image_cloud_base::time::now() + std::time::Duration::from_secs(30);
         let written = || std::fs::read_to_string(&path).unwrap();
         while !written().contains("line 20\n") {
-            assert!(crate::time::now() < end, "{}", written());
+            assert!(image_cloud_base::time::now() < end, "{}", written());
             thread::yield_now();
         }
         assert!(written().starts_with("node 2 | line 1\nnode 2 | line 2\n"), "{}", written());

@@ -10,27 +10,28 @@
 //!
 //! Every node has a pipe from the runner as its standard input. If the runner is killed, the pipe closes, and the nodes stop cleanly.
 
-mod chosen;
-pub mod control;
+pub mod control_socket;
 mod log;
 mod ports;
 mod processes;
-mod restarts;
-mod service;
+mod restart_policy;
+mod select_cluster;
+mod supervisor;
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub use self::log::{BoundedFile, Log};
-pub use chosen::Chosen;
 pub use ports::free_place;
 pub use processes::{Inputs, Processes};
-pub use service::{Plan, Runner, Say, listens};
+pub use select_cluster::Chosen;
+pub use supervisor::{Plan, Runner, Say, listens};
 
-use crate::client::ClientError;
-use crate::config::ConfigError;
-use crate::config::secrets::SecretsError;
+use image_cloud_base::config::ConfigError;
+use image_cloud_base::config::secrets::SecretsError;
+
+use crate::ClientError;
 
 /// Why the runner cannot work with these nodes.
 #[derive(Debug, thiserror::Error)]

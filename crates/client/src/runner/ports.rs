@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use crate::protocol::membership::Place;
+use image_cloud_base::protocol::membership::Place;
 
 /// The distance from a node's HTTP port to its port for other nodes.
 const PORT_DISTANCE: u16 = 11_000;

@@ -7,12 +7,11 @@ use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::state_sync::END_OF_FAILURE;
+use image_cloud_base::time::now;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::id::NodeId;
-use crate::protocol::sync::END_OF_FAILURE;
-use crate::time::now;
 
 /// The pause between two checks whether a node has ended.
 const LOOK: Duration = Duration::from_millis(5);

@@ -12,14 +12,14 @@
 //! software has rewritten the file without loss, its chunks are different. The data is then found through the *locator*, which stands in
 //! the lower halves of the first sixteen samples.
 
+mod huffman;
 pub(crate) mod read;
-mod tables;
 pub(crate) mod write;
 
 use crate::cover::{Banner, Cover};
 use crate::error::ImageError;
+use crate::layout::WIDTHS;
 use crate::limits::Limits;
-use crate::shape::WIDTHS;
 
 /// The chunk that tells our own reader the rows of the banner: ancillary, private, not to be copied by editors.
 pub(crate) const LAYOUT_CHUNK: [u8; 4] = *b"icLS";

@@ -1,19 +1,20 @@
 //! Reads sealed pictures. The segments of our own writer are read directly; a file that other software has rewritten is decoded as a
 //! picture.
 
-use crate::carrier::tables::{END, FILTER, HEAD, HEAD_BITS, PAIR_BITS, Tables, tables};
+use image_cloud_base::protocol::job::SealForm;
+
+use crate::buffer_pool::Scratch;
+use crate::carrier::huffman::{END, FILTER, HEAD, HEAD_BITS, PAIR_BITS, Tables, tables};
 use crate::carrier::{EMPTY_STORED, LAYOUT_CHUNK, Layout};
 use crate::decode::decode;
 use crate::error::ImageError;
 use crate::format::Format;
+use crate::layout::{LOCATOR, WIDTHS};
 use crate::limits::Limits;
 use crate::lsb::read_nibbles;
-use crate::png::sink::Code;
+use crate::png::writer::Code;
 use crate::png::{Chunks, SIGNATURE};
 use crate::probe::probe;
-use crate::scratch::Scratch;
-use crate::shape::{LOCATOR, WIDTHS};
-use image_cloud_base::protocol::job::SealForm;
 
 /// A sealed picture whose data can be read.
 #[derive(Debug)]

@@ -1,14 +1,14 @@
 //! Writes sealed pictures.
 
+use image_cloud_base::protocol::job::SealForm;
 use simd_adler32::Adler32;
 
-use crate::carrier::tables::{END, FILTER, HEAD, HEAD_BITS, tables};
+use crate::buffer_pool::Scratch;
+use crate::carrier::huffman::{END, FILTER, HEAD, HEAD_BITS, tables};
 use crate::carrier::{EMPTY_STORED, LAYOUT_CHUNK, Layout};
 use crate::cover::Banner;
 use crate::lsb::write_nibbles;
-use crate::png::sink::Sink;
-use crate::scratch::Scratch;
-use image_cloud_base::protocol::job::SealForm;
+use crate::png::writer::Sink;
 
 /// The most bytes that the finished file can have.
 pub(crate) fn bound(layout: &Layout, banner: &Banner, form: SealForm) -> usize {

@@ -1,26 +1,26 @@
 //! The picture that everybody sees: a banner above the data area of a sealed picture.
 
+pub(crate) mod detect;
 mod draw;
-pub(crate) mod recognise;
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
 
-use ::image::imageops::{FilterType, resize};
-use ::image::{DynamicImage, ImageBuffer, RgbImage};
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
+use image::imageops::{FilterType, resize};
+use image::{DynamicImage, ImageBuffer, RgbImage};
 use simd_adler32::Adler32;
 
+use crate::buffer_pool::Scratch;
 use crate::cover::draw::{Drawing, GROUND};
 use crate::decode::decode;
 use crate::error::ImageError;
+use crate::layout::{WIDTHS, locator};
 use crate::limits::Limits;
 use crate::lsb::write_nibbles;
-use crate::png::sink::Sink;
+use crate::png::writer::Sink;
 use crate::probe::probe;
-use crate::scratch::Scratch;
-use crate::shape::{WIDTHS, locator};
 
 /// A cover: the Access Denied banner, or a picture of the user's. The banner is compressed once for each size and then kept. Clones share
 /// the compressed banners.
@@ -117,8 +117,8 @@ fn fit(picture: &RgbImage, width: u32) -> RgbImage {
     let height = (from_height * u64::from(width) / from_width).clamp(8, u64::from(width) / 2);
     let narrow = (from_width * height / from_height).clamp(1, u64::from(width));
     let scaled = resize(picture, narrow as u32, height as u32, FilterType::Triangle);
-    let mut fitted = RgbImage::from_pixel(width, height as u32, ::image::Rgb(GROUND));
-    ::image::imageops::replace(&mut fitted, &scaled, (i64::from(width) - narrow as i64) / 2, 0);
+    let mut fitted = RgbImage::from_pixel(width, height as u32, image::Rgb(GROUND));
+    image::imageops::replace(&mut fitted, &scaled, (i64::from(width) - narrow as i64) / 2, 0);
     fitted
 }
 

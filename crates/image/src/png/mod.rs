@@ -1,6 +1,6 @@
 //! Reads and writes the chunks of PNG files (ISO/IEC 15948). The `png` crate decodes and encodes the pixels.
 
-pub(crate) mod sink;
+pub(crate) mod writer;
 
 /// The first eight bytes of every PNG file.
 pub(crate) const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";

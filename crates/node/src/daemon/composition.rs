@@ -8,36 +8,41 @@ use std::time::Duration;
 use actix::Actor;
 use futures::FutureExt;
 use futures::future::join_all;
+use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::signals::StopSignals;
+use image_cloud_base::time;
+use image_cloud_core::{admission, failure_injection};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
+use super::housekeeping::{self, Upkeep};
 use super::inbound::InboundHandler;
 use super::network::Network;
 use super::options::NodeOptions;
 use super::settings::{
     MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
 };
-use super::signs::{self, Upkeep};
-use super::stopping::{self, Parent, told_to_stop};
-use super::{heartbeats, level, links, lost_data, moves, presence, progress, standby};
-use crate::config::ClusterConfig;
-use crate::core::{failure, jobs};
-use crate::http::{self, Door, Standby};
-use crate::node::cores::{self, CoreInput, Cores};
-use crate::node::{
-    Desk, HELD_REQUEST_PERMITS, KeptPictures, KeptStore, LedgerAccess, Limits, MembershipService, NO_QUORUM_AFTER,
-    Node, NodeActor, Parts, RightsDesk, Shared, Tools, start_workers,
+use super::shutdown::{self, Parent, told_to_stop};
+use super::{
+    address_changes, cluster_version, data_loss, heartbeats, presence, raft_status_log, share_link_listener, standby,
 };
+use crate::actor::node_core::{self, CoreInput, Cores};
+use crate::actor::{NodeActor, Parts};
+use crate::admin::NodeError;
+use crate::admin::data_dir::DataDir;
+use crate::http::{self, Door, Standby};
+use crate::jobs::{Desk, Tools, start_workers};
 use crate::raft::{RaftError, RaftNode};
-use crate::signals::StopSignals;
-use crate::time;
+use crate::services::{
+    HELD_REQUEST_PERMITS, KeptPictures, KeptStore, LedgerAccess, Limits, MembershipService, Node, RightsDesk,
+};
+use crate::state::Shared;
+use crate::state::quorum::NO_QUORUM_AFTER;
 use crate::transport::listener::{self, ListenerSettings};
 use crate::transport::{NodeTls, OwnStatus};
-use crate::upkeep::NodeError;
-use crate::upkeep::data_dir::DataDir;
 
 /// The parts of the process that stay when the node stands by and later takes part again.
 pub struct Process {
@@ -95,10 +100,15 @@ pub async fn take_part(process: Process, tools: Arc<Tools>, ports: Ports) -> Res
     let network = Network::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, tools, &http_socket)?);
     let mut tasks = start_tasks(&process, &network, &node, peer_socket, tls)?;
-    tasks.push(tokio::spawn(signs::watch(process.options.clone(), process.directory.clone(), node.clone(), upkeep)));
+    tasks.push(tokio::spawn(housekeeping::watch(
+        process.options.clone(),
+        process.directory.clone(),
+        node.clone(),
+        upkeep,
+    )));
     let doors = iter::once(Door { listener: http_socket, settings: http }).chain(home).collect();
     let mut servers = http::serve(doors, node.clone(), http_threads()).map_err(NodeError::system)?;
-    servers.extend(links::serve(&node)?);
+    servers.extend(share_link_listener::serve(&node)?);
 
     let ending = tokio::select! {
         ending = run_until_told(&process, &node, &mut signals, same_socket) => ending,
@@ -145,7 +155,7 @@ fn start_node(
     let shared = Arc::new(Shared::new(member, address, place.clone()));
     let workers = worker_count(config);
     let desk = desk(config, workers, &tools);
-    let cores = cores::Settings {
+    let cores = node_core::Settings {
         election: election_settings(&process.options, member),
         liveness: liveness_settings(config, *id),
         recovery: recovery_settings(config, *id),
@@ -200,7 +210,7 @@ fn start_node(
         },
         rights: RightsDesk { ledger: ledger.clone(), tools, kept: kept.clone() },
         kept,
-        link_place: links::place(config, address.port()),
+        link_place: share_link_listener::place(config, address.port()),
         ledger,
         random: Mutex::new(SmallRng::seed_from_u64(seed.wrapping_add(2) ^ member.incarnation.0)),
         stand_by: Arc::new(Notify::new()),
@@ -236,10 +246,10 @@ fn start_tasks(
     Ok(vec![
         tokio::spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), entrance)),
         tokio::spawn(heartbeats::send(node.clone(), beat, worker_count(config))),
-        tokio::spawn(progress::tell(me, raft.as_ref().clone())),
+        tokio::spawn(raft_status_log::tell(me, raft.as_ref().clone())),
         tokio::spawn(presence::tell(node.clone())),
-        tokio::spawn(level::record_level(process.directory.clone(), raft.as_ref().clone())),
-        tokio::spawn(moves::follow(node.membership.clone())),
+        tokio::spawn(cluster_version::record_level(process.directory.clone(), raft.as_ref().clone())),
+        tokio::spawn(address_changes::follow(node.membership.clone())),
         tokio::spawn({
             let node = node.clone();
             async move { node.kept.follow_ledger().await }
@@ -261,11 +271,11 @@ async fn run_until_told(
     let Process { options: NodeOptions { id, config, .. }, directory, parent } = process;
     let end_failure = async || {
         // A closed mailbox means that the node is stopping anyway.
-        let _ = node.actor.send(CoreInput::Failure(failure::Input::End)).await;
+        let _ = node.actor.send(CoreInput::Failure(failure_injection::Input::End)).await;
     };
     let reason = tokio::select! {
-        never = lost_data::stop_if_old_copy(directory, node) => match never {},
-        never = lost_data::watch_majority(node) => match never {},
+        never = data_loss::stop_if_old_copy(directory, node) => match never {},
+        never = data_loss::watch_majority(node) => match never {},
         () = was_removed(node) => Reason::Removed,
         why = told_to_stop(signals, parent.as_ref(), end_failure) => Reason::ProcessEnds(why),
         () = node.stand_by.notified() => Reason::ShutDown,
@@ -278,7 +288,7 @@ async fn run_until_told(
     log::info!("node {id}: {why}, stopping");
     let (finish, drain) = (Duration::from_secs_f64(config.jobs.finish_s), Duration::from_secs_f64(config.http.drain_s));
     let is_told = matches!(reason, Reason::ProcessEnds(_));
-    let ends = stopping::leave(node, why, (finish, drain), signals, is_told).await;
+    let ends = shutdown::leave(node, why, (finish, drain), signals, is_told).await;
     match reason {
         Reason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
         Reason::ShutDown if !ends => Ok(Ending::StandsBy(standby::standby_status(node).await?, same_socket)),
@@ -309,7 +319,7 @@ async fn was_removed(node: &Node) {
 }
 
 fn desk(config: &ClusterConfig, workers: u32, tools: &Arc<Tools>) -> Desk {
-    let settings = jobs::Settings {
+    let settings = admission::Settings {
         workers,
         waiting_per_worker: config.jobs.waiting_per_worker,
         transfer_bytes: config.limits.transfer_memory_mib * MIB,

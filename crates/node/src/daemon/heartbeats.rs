@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::Node;
-use crate::protocol::election::Heartbeat;
-use crate::time;
+use image_cloud_base::protocol::election::Heartbeat;
+use image_cloud_base::time;
+
+use crate::services::Node;
 
 /// Sends a heartbeat to every peer at this interval, until Raft has ended.
 pub async fn send(node: Arc<Node>, every: Duration, workers: u32) {

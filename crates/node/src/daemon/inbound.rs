@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::id::MemberId;
-use crate::node::{ElectionArrived, HeartbeatArrived, Node, PeerClosed, SyncAsked};
-use crate::protocol::election::{ElectionMessage, Heartbeat};
-use crate::protocol::kept::{KeptRequest, KeptResponse};
-use crate::protocol::sync::{StateSync, StateSyncResponse};
-use crate::time;
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
+use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_base::time;
+
+use crate::actor::{ElectionArrived, HeartbeatArrived, PeerClosed, SyncAsked};
+use crate::services::Node;
 use crate::transport::listener::Inbound;
 
 pub struct InboundHandler(pub Arc<Node>);

@@ -1,33 +1,33 @@
 //! The process of a node: its options, how it starts, takes part, stops and stands by. Only this folder knows all parts of a node.
 
+mod address_changes;
+mod bind_policy;
+mod cluster_version;
 mod composition;
-mod exposure;
+mod data_loss;
+mod fd_limit;
 mod heartbeats;
-mod home;
+mod housekeeping;
 mod inbound;
-mod level;
-mod links;
-mod lost_data;
-mod moves;
+mod lan;
+pub mod log_position;
 mod network;
-mod open_files;
 mod options;
 mod presence;
-mod progress;
-pub mod raft_logs;
+mod raft_status_log;
 mod settings;
-mod signs;
+mod share_link_listener;
+mod shutdown;
 mod standby;
-mod start;
-mod stopping;
+mod startup;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use log::LevelFilter;
 
-pub use home::home_addresses;
+pub use lan::home_addresses;
 pub use options::NodeOptions;
-pub use start::run;
+pub use startup::run;
 
 /// Logs to standard error as `RUST_LOG` says. Without it, nodes log at `level`, or else at info, and libraries log little.
 pub fn init_logging(level: Option<LevelFilter>) {

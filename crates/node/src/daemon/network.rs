@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use image_cloud_base::config::ConfiguredNode;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::frame::Lane;
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_core::election::FirstStart;
+use image_cloud_core::membership::Membership;
 
+use super::log_position::RaftLogs;
 use super::options::NodeOptions;
-use super::raft_logs::RaftLogs;
 use super::settings::raft_settings;
-use crate::config::ConfiguredNode;
-use crate::core::election::FirstStart;
-use crate::core::membership::Membership;
-use crate::id::{MemberId, NodeId};
-use crate::protocol::address::Address;
-use crate::protocol::frame::Lane;
-use crate::protocol::membership::Place;
+use crate::admin::NodeError;
+use crate::admin::data_dir::DataDir;
 use crate::raft::{RaftNode, RaftTransport, TransportError};
 use crate::transport::{CONNECT_TIMEOUT, CallError, Faults, Gate, LinkSettings, Links, NodeTls};
-use crate::upkeep::NodeError;
-use crate::upkeep::data_dir::DataDir;
 
 pub struct Network {
     /// The nodes that the configuration names; none for a node that joins.

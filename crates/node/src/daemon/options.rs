@@ -4,13 +4,14 @@ use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::path::PathBuf;
 
-use crate::config::ClusterConfig;
-use crate::core::election::FirstStart;
-use crate::id::NodeId;
-use crate::protocol::address::Address;
-use crate::protocol::membership::Place;
-use crate::transport::names::look_up;
-use crate::upkeep::NodeError;
+use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_core::election::FirstStart;
+
+use crate::admin::NodeError;
+use crate::transport::dns::look_up;
 
 #[derive(Clone, Debug)]
 pub struct NodeOptions {

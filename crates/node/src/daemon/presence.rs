@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::presence::{PRESENT, Presence, Seen};
-use crate::node::Node;
-use crate::protocol::event::EventKind;
-use crate::time::now;
+use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::time::now;
+use image_cloud_core::presence::{PRESENT, Presence, Seen};
+
+use crate::services::Node;
 
 const EVERY: Duration = Duration::from_millis(500);
 

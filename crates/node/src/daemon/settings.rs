@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use image_cloud_base::config::{ClusterConfig, ElectionNumbers, LimitNumbers, StrategyName};
+use image_cloud_base::id::{Load, MemberId, NodeId};
+use image_cloud_core::election::{self, Strategy};
+use image_cloud_core::{failure_detector, failure_injection, recovery};
+use image_cloud_image::Limits;
+
 use super::options::NodeOptions;
-use crate::config::{ClusterConfig, ElectionNumbers, LimitNumbers, StrategyName};
-use crate::core::election::Strategy;
-use crate::core::{election, failure, liveness, recovery};
-use crate::id::{Load, MemberId, NodeId};
-use crate::image::Limits;
+use crate::admin::data_dir::DataDir;
 use crate::raft::RaftSettings;
-use crate::upkeep::data_dir::DataDir;
 
 pub const MIB: u64 = 1 << 20;
 
@@ -63,20 +64,20 @@ fn lease(numbers: &ElectionNumbers) -> Duration {
     Duration::from_millis(numbers.raft_election_max_ms) / 2
 }
 
-pub fn liveness_settings(config: &ClusterConfig, me: NodeId) -> liveness::Settings {
+pub fn liveness_settings(config: &ClusterConfig, me: NodeId) -> failure_detector::Settings {
     let numbers = &config.election;
     let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != me).collect();
-    liveness::Settings {
+    failure_detector::Settings {
         suspicion: Duration::from_millis(numbers.suspicion_ms),
         lease: lease(numbers),
         tick: Duration::from_millis(numbers.tick_ms),
-        ..liveness::Settings::new(peers)
+        ..failure_detector::Settings::new(peers)
     }
 }
 
-pub fn failure_settings(config: &ClusterConfig) -> failure::Settings {
+pub fn failure_settings(config: &ClusterConfig) -> failure_injection::Settings {
     let numbers = &config.failures;
-    failure::Settings {
+    failure_injection::Settings {
         random: numbers.random,
         every: Duration::from_secs_f64(numbers.every_s),
         probability: numbers.probability,
@@ -116,9 +117,10 @@ pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataD
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::Incarnation;
+    use image_cloud_core::election::FirstStart;
+
     use super::*;
-    use crate::core::election::FirstStart;
-    use crate::id::Incarnation;
 
     /// A default must mean the same in docs, tests and nodes.
     #[test]
@@ -127,7 +129,7 @@ mod tests {
         let member = MemberId { node: id, incarnation: Incarnation(7) };
         let nodes: Vec<NodeId> = config.nodes.iter().map(|node| node.id).collect();
         let others = nodes.iter().copied().filter(|node| *node != id).collect();
-        assert_eq!(liveness_settings(&config, id), liveness::Settings::new(others));
+        assert_eq!(liveness_settings(&config, id), failure_detector::Settings::new(others));
         let limits = image_limits(&config.limits);
         assert_eq!(limits, Limits::default());
         let place = config.nodes[0].place();

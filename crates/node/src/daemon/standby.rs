@@ -6,15 +6,15 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
+use image_cloud_base::signals::StopSignals;
 use tokio::sync::Notify;
 
-use super::stopping::{Parent, told_to_stop};
+use super::shutdown::{Parent, told_to_stop};
+use crate::admin::NodeError;
 use crate::http::{self, ServerSettings, Standby};
-use crate::node::Node;
-use crate::protocol::address::Address;
-use crate::protocol::status::{NodeStatus, RaftRole};
-use crate::signals::StopSignals;
-use crate::upkeep::NodeError;
+use crate::services::Node;
 
 /// The status that the node reports while it stands by.
 ///

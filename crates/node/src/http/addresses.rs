@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 
 use actix_web::{HttpRequest, web};
+use image_cloud_base::protocol::address::Address;
 
-use super::access::Access;
-use crate::node::Node;
-use crate::protocol::address::Address;
+use super::authorization::Access;
+use crate::services::Node;
 
 /// Returns the address of a node for this caller, if it is another one than the members use.
 pub fn at_home(request: &HttpRequest, address: &str) -> Option<SocketAddr> {
@@ -38,12 +38,12 @@ mod tests {
     use std::sync::Arc;
 
     use actix_web::test::TestRequest;
+    use image_cloud_base::config::secrets::AdminToken;
+    use image_cloud_base::protocol::invitation::Fingerprint;
     use rustls::pki_types::CertificateDer;
 
     use super::*;
-    use crate::config::secrets::AdminToken;
     use crate::http::TokenFile;
-    use crate::protocol::invitation::Fingerprint;
 
     /// An address of loopback would lead a caller from the home network to his own machine.
     #[test]

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use futures::{StreamExt, stream};
+use image_cloud_base::protocol::backup::route;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use tokio::sync::Semaphore;
 
-use super::outgoing;
-use super::refusal::Refusal;
-use super::responses::OfBackups;
-use crate::node::Node;
-use crate::node::backup::{self, Backup};
-use crate::protocol::backup::route;
-use crate::protocol::problem::{Problem, ProblemCode};
+use super::chunked_body;
+use super::error::Refusal;
+use super::openapi_errors::OfBackups;
+use crate::services::Node;
+use crate::services::backup::{self, Backup};
 
 /// `Retry-After` while another backup is under way, in milliseconds.
 const PAUSE_MS: u64 = 1000;
@@ -45,5 +45,5 @@ pub async fn backup(
     // The stream holds the turn until its last piece is taken or the reader has gone.
     let next = |(mut pieces, turn): (Backup, _)| async { Some((pieces.next().await?, (pieces, turn))) };
     let pieces = stream::unfold((pieces, turn), next);
-    Ok(outgoing::stream("application/octet-stream", pieces, &request))
+    Ok(chunked_body::stream("application/octet-stream", pieces, &request))
 }

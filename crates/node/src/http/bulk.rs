@@ -3,18 +3,20 @@
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
 use futures::future::{OptionFuture, join};
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{
+    BatchOperation, Bulk, BulkAnswer, BulkAnswers, BulkRequest, Item, OPERATIONS_LIMIT, route,
+};
+use image_cloud_base::protocol::ledger::Write;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::time::now;
 
-use super::body::LargeJson;
-use super::measured::{Kind, Measured};
-use super::refusal::Refusal;
-use super::responses::OfCommands;
-use super::{kv, outgoing};
-use crate::id::RequestId;
-use crate::node::{Limits, Node, Question};
-use crate::protocol::kv::{BatchOperation, Bulk, BulkAnswer, BulkAnswers, BulkRequest, Item, OPERATIONS_LIMIT, route};
-use crate::protocol::ledger::Write;
-use crate::protocol::problem::{Problem, ProblemCode};
-use crate::time::now;
+use super::body_limits::LargeJson;
+use super::error::Refusal;
+use super::openapi_errors::OfCommands;
+use super::request_metrics::{Kind, Measured};
+use super::{chunked_body, kv};
+use crate::services::{Limits, Node, Question};
 
 /// The most that the values in one answer may have, in bytes: 2 MiB, more than the largest value.
 const VALUES_BYTES: usize = 2 << 20;
@@ -86,7 +88,7 @@ pub async fn bulk(
     if let Some(problem) = unanswered(&answers) {
         return Err(problem.clone().into());
     }
-    outgoing::json(&BulkAnswers { answers }, &request).map_err(|refusal| {
+    chunked_body::json(&BulkAnswers { answers }, &request).map_err(|refusal| {
         let detail = format!("{}; writes are done all the same: repeat them with the same ids", refusal.0.detail);
         if has_writes { Refusal::new(ProblemCode::OutcomeUnknown, detail) } else { refusal }
     })

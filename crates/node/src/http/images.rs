@@ -6,24 +6,24 @@ use actix_web::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
+use image_cloud_base::id::{NodeId, RequestId, UserId};
+use image_cloud_base::protocol::job::{Label, SealForm, route};
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::sharing::parse_rights;
+use image_cloud_base::protocol::user::BodyHash;
+use image_cloud_base::units::format::size;
+use image_cloud_core::admission::Done;
+use image_cloud_image::{Task, Terms};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::body;
-use super::caller::{self, request_id};
-use super::outgoing::Outgoing;
-use super::refusal::{self, Refusal};
-use super::responses::OfJobs;
-use crate::core::jobs::Done;
-use crate::id::{NodeId, RequestId, UserId};
-use crate::image::Task;
-use crate::image::Terms;
-use crate::node::{Claim, JobOrder, Node, Reservation};
-use crate::protocol::job::{Label, SealForm, route};
-use crate::protocol::problem::{Problem, ProblemCode};
-use crate::protocol::sharing::parse_rights;
-use crate::protocol::user::BodyHash;
-use crate::protocol::words::size;
+use super::auth::{self, request_id};
+use super::body_limits;
+use super::chunked_body::Outgoing;
+use super::error::{self, Refusal};
+use super::openapi_errors::OfJobs;
+use crate::jobs::{JobOrder, Reservation};
+use crate::services::{Claim, Node};
 
 /// Longest file name that is kept inside a seal, in bytes.
 const NAME_LIMIT: usize = 255;
@@ -91,7 +91,7 @@ pub async fn seal(
         let detail = format!("the name must have at most {NAME_LIMIT} bytes and no control characters");
         return Err(Refusal::new(ProblemCode::BadRequest, detail));
     }
-    let claim = caller::claim(&request)?;
+    let claim = auth::claim(&request)?;
     let terms = match &claim {
         None if to.is_some() || expires.is_some() || leases_returnable => {
             let detail = "rights are the owner's to give: sign the request, as `client encrypt --owner NAME` does";
@@ -113,8 +113,8 @@ async fn terms(
     claim: &Claim,
     to: Option<&str>,
 ) -> Result<(UserId, BTreeMap<UserId, u64>), Refusal> {
-    caller::check_time(node, claim)?;
-    let signer = caller::authenticated(node, request, claim.clone()).await?;
+    auth::check_time(node, claim)?;
+    let signer = auth::authenticated(node, request, claim.clone()).await?;
     let named = to.map_or(Ok(Vec::new()), parse_rights);
     let named = named.map_err(|why| Refusal::new(ProblemCode::BadRequest, format!("to={why}")))?;
     let rights = node.rights.resolve(named)?;
@@ -148,7 +148,7 @@ pub async fn label(
         let detail = format!("to= takes 1 to {USER_LIMIT} names with commas between them, as in to=alice,bob");
         return Err(Refusal::new(ProblemCode::BadRequest, detail));
     }
-    let claim = caller::claim(&request)?;
+    let claim = auth::claim(&request)?;
     perform(&node, &request, Task::Label { label: Label { usernames, quota }, form }, claim.as_ref(), body).await
 }
 
@@ -165,8 +165,8 @@ async fn perform(
         Ok(reservation) => reservation,
         Err(problem) => {
             // Drain only a small body: the sender of a large one is told at once.
-            if bytes <= body::DRAIN_BYTES as u64 {
-                body::drain(body).await;
+            if bytes <= body_limits::DRAIN_BYTES as u64 {
+                body_limits::drain(body).await;
             }
             return Err(problem.into());
         }
@@ -269,10 +269,10 @@ async fn for_each_chunk(
             }
         }
         match (claim, hasher) {
-            (Some(claim), Some(hasher)) => caller::check_hash(claim, BodyHash(*hasher.finalize().as_bytes())),
+            (Some(claim), Some(hasher)) => auth::check_hash(claim, BodyHash(*hasher.finalize().as_bytes())),
             _ => Ok(()),
         }
     };
     let limit = node.limits.upload_time;
-    tokio::time::timeout(limit, read).await.unwrap_or_else(|_| Err(refusal::too_slow(limit)))
+    tokio::time::timeout(limit, read).await.unwrap_or_else(|_| Err(error::too_slow(limit)))
 }

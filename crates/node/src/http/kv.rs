@@ -5,19 +5,21 @@ use actix_web::http::header::{IF_MATCH, IF_NONE_MATCH};
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::kv::{
+    Batch, BatchOperation, Item, Listed, OPERATIONS_LIMIT, StateHash, Written, route,
+};
+use image_cloud_base::protocol::ledger::{Answer, Expectation, KeyValue, KvOperation, Write};
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::body::{self, BodyMemory, LargeJson};
-use super::caller::request_id;
-use super::outgoing::{self, Outgoing};
-use super::refusal::Refusal;
-use super::responses::{OfHashes, OfReads, OfWrites};
-use crate::id::RequestId;
-use crate::node::{Found, Limits, Node, Question};
-use crate::protocol::kv::{Batch, BatchOperation, Item, Listed, OPERATIONS_LIMIT, StateHash, Written, route};
-use crate::protocol::ledger::{Answer, Expectation, KeyValue, KvOperation, Write};
-use crate::protocol::problem::{Problem, ProblemCode};
+use super::auth::request_id;
+use super::body_limits::{self, BodyMemory, LargeJson};
+use super::chunked_body::{self, Outgoing};
+use super::error::Refusal;
+use super::openapi_errors::{OfHashes, OfReads, OfWrites};
+use crate::services::{Found, Limits, Node, Question};
 
 /// Keys in one list, unless the query has a `limit`.
 const LIST_DEFAULT: usize = 100;
@@ -140,7 +142,7 @@ pub async fn list(
     let more = more || page_length < items.len();
     items.truncate(page_length);
     let items = items.into_iter().map(Item::from).collect();
-    outgoing::json(&Listed { commit, revision, items, more }, &request)
+    chunked_body::json(&Listed { commit, revision, items, more }, &request)
 }
 
 /// How many of the items go into one page: at least one, and no more than [`PAGE_BYTES`].
@@ -172,7 +174,7 @@ pub async fn put(
     node: web::Data<Node>,
     request: HttpRequest,
     query: web::Query<PutQuery>,
-    value: body::LargeBytes,
+    value: body_limits::LargeBytes,
 ) -> Result<HttpResponse, Refusal> {
     let key = key_of(&request, &node.limits)?;
     let PutQuery { expires_in_ms, if_present, if_mod_revision } = query.into_inner();

@@ -1,12 +1,12 @@
 //! The members of the cluster. A change of them needs the admin token.
 
 use actix_web::{HttpResponse, web};
+use image_cloud_base::protocol::membership::{ChangeRequest, Changed, Members, route};
 
-use super::body::Json;
-use super::refusal::Refusal;
-use super::responses::{Always, OfChanges};
-use crate::node::Node;
-use crate::protocol::membership::{ChangeRequest, Changed, Members, route};
+use super::body_limits::Json;
+use super::error::Refusal;
+use super::openapi_errors::{Always, OfChanges};
+use crate::services::Node;
 
 /// Who belongs to the cluster, as this node knows it
 #[utoipa::path(get, path = route::MEMBERS, operation_id = "members", tag = "cluster",

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::status::{NodeState, NodeStatus, RaftRole, Resources, WarningAbout};
 use prometheus::core::Collector;
 use prometheus::{Counter, Gauge, GaugeVec, Opts, Registry, TEXT_FORMAT, TextEncoder};
 
-use super::measured::Measured;
-use super::refusal::Refusal;
-use super::responses::Always;
-use crate::node::Node;
-use crate::protocol::job::route;
-use crate::protocol::problem::{Problem, ProblemCode};
-use crate::protocol::status::{NodeState, NodeStatus, RaftRole, Resources, WarningAbout};
+use super::error::Refusal;
+use super::openapi_errors::Always;
+use super::request_metrics::Measured;
+use crate::services::Node;
 
 /// The node's figures, for Prometheus
 #[utoipa::path(get, path = route::METRICS, operation_id = "metrics", tag = "health",

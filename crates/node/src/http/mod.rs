@@ -2,36 +2,36 @@
 //!
 //! A handler reads the request, calls the service of the [`Node`] that does it, and writes the answer.
 
-mod access;
 mod addresses;
+mod admin_token;
+mod auth;
+mod authorization;
 mod backup;
-mod body;
+mod blobs;
+mod body_limits;
 mod bulk;
-mod caller;
-mod guard;
+mod chunked_body;
+mod error;
+mod fairness;
 mod images;
-mod joint;
-mod kept;
+mod inbox;
 mod kv;
-mod letters;
-mod link_page;
-mod links;
-mod log;
-mod measured;
+mod log_tail;
 mod members;
 mod metrics;
+mod middleware;
 mod node;
 mod openapi;
-mod outgoing;
-mod refusal;
-mod responses;
+mod openapi_errors;
+mod relay;
+mod request_metrics;
+mod rights;
 mod routes;
 mod server;
-mod sharing;
+mod share_links;
+mod share_page;
 mod standby;
 mod tls;
-mod token;
-mod turns;
 mod upgrade;
 mod users;
 mod watch;
@@ -43,16 +43,17 @@ use std::time::Duration;
 use actix_web::middleware::from_fn;
 use actix_web::{App, web};
 
-pub use access::Access;
-pub use link_page::serve_links;
+pub use admin_token::TokenFile;
+pub use authorization::Access;
 pub use openapi::openapi_json;
 pub use server::Server;
+pub use share_page::serve_links;
 pub use standby::{Standby, stand_by};
 pub use tls::{Certificate, server_config};
-pub use token::TokenFile;
 
-use crate::node::Node;
-use crate::scheduling;
+use image_cloud_base::scheduling;
+
+use crate::services::Node;
 
 /// A bound listener, and the settings for those who call there.
 pub struct Door {
@@ -79,14 +80,14 @@ pub struct ServerSettings {
 pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<Server>> {
     let shared = web::Data::from(node);
     let places = web::Data::new(watch::Places::default());
-    let memory = web::Data::new(body::BodyMemory::default());
+    let memory = web::Data::new(body_limits::BodyMemory::default());
     let backups = web::Data::new(backup::Turn::default());
-    let joints = web::Data::new(joint::Relays::default());
-    let measured = web::Data::new(measured::Measured::new().map_err(std::io::Error::other)?);
+    let joints = web::Data::new(relay::Relays::default());
+    let measured = web::Data::new(request_metrics::Measured::new().map_err(std::io::Error::other)?);
     let limits = shared.limits;
     // The content type of a body is ignored here and in `body::Json`.
     let json = web::JsonConfig::default().limit(limits.json_bytes()).content_type_required(false);
-    let json = json.error_handler(refusal::bad_json);
+    let json = json.error_handler(error::bad_json);
     let open = |Door { listener, settings }: Door| {
         let ServerSettings { access, tls, connections, connection_time } = settings;
         let access = web::Data::new(access);
@@ -97,7 +98,7 @@ pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Resu
             // This runs once on each thread of the server.
             scheduling::bulk();
             App::new()
-                .app_data(web::Data::new(turns::Turns::default()))
+                .app_data(web::Data::new(fairness::Turns::default()))
                 .app_data(shared.clone())
                 .app_data(access.clone())
                 .app_data(places.clone())
@@ -107,8 +108,8 @@ pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Resu
                 .app_data(measured.clone())
                 .app_data(web::PayloadConfig::new(limits.request_bytes()))
                 .app_data(json.clone())
-                .app_data(web::QueryConfig::default().error_handler(refusal::bad_query))
-                .wrap(from_fn(guard::guard))
+                .app_data(web::QueryConfig::default().error_handler(error::bad_query))
+                .wrap(from_fn(middleware::guard))
                 .configure(|config| routes::register(config, &access))
         };
         Server::start(listener, tls, &server::Bounds { threads, connections, connection_time }, app)

@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, web};
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::job::{Announcement, EncryptionResponse, route};
+use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::state_sync::FailCommand;
+use image_cloud_base::protocol::status::{NodeState, NodeStatus, StandbyAnswer};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::body::{Json, SmallBytes};
-use super::refusal::Refusal;
-use super::responses::{Always, OfCommands, OfQueries, Unready};
-use super::{addresses, caller};
-use crate::node::{Need, Node, Shared};
-use crate::protocol::election::ElectionResult;
-use crate::protocol::event::{Event, EventKind};
-use crate::protocol::fault::LinkFault;
-use crate::protocol::job::{Announcement, EncryptionResponse, route};
-use crate::protocol::problem::{Problem, ProblemCode};
-use crate::protocol::status::{NodeState, NodeStatus, StandbyAnswer};
-use crate::protocol::sync::FailCommand;
+use super::body_limits::{Json, SmallBytes};
+use super::error::Refusal;
+use super::openapi_errors::{Always, OfCommands, OfQueries, Unready};
+use super::{addresses, auth};
+use crate::services::{Need, Node};
+use crate::state::Shared;
 
 /// Announce image jobs
 ///
@@ -31,10 +32,10 @@ pub async fn announcements(
     request: HttpRequest,
     body: SmallBytes,
 ) -> Result<HttpResponse, Refusal> {
-    if let Some(claim) = caller::claim(&request)? {
-        caller::check_body(&claim, &body.0)?;
+    if let Some(claim) = auth::claim(&request)? {
+        auth::check_body(&claim, &body.0)?;
     }
-    let announcement: Announcement = caller::json(&body.0)?;
+    let announcement: Announcement = auth::json(&body.0)?;
     if announcement.requests.len() > Announcement::LIMIT {
         let detail = format!(
             "{} requests in one announcement, at most {} are allowed",

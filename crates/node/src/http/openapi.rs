@@ -4,17 +4,18 @@ use std::sync::LazyLock;
 
 use actix_web::http::header::{CACHE_CONTROL, ETag, EntityTag, Header as _, IfNoneMatch};
 use actix_web::{HttpRequest, HttpResponse};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::kv::Changed;
+use image_cloud_base::protocol::problem::Problem;
 use utoipa::openapi::OpenApi as Description;
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
 
-use super::responses::Always;
+use super::openapi_errors::Always;
 use super::{
-    backup, bulk, images, joint, kept, kv, letters, links, log, members, metrics, node, sharing, upgrade, users, watch,
+    backup, blobs, bulk, images, inbox, kv, log_tail, members, metrics, node, relay, rights, share_links, upgrade,
+    users, watch,
 };
-use crate::protocol::job::route;
-use crate::protocol::kv::Changed;
-use crate::protocol::problem::Problem;
 
 #[derive(OpenApi)]
 #[openapi(
@@ -28,9 +29,9 @@ use crate::protocol::problem::Problem;
         kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, bulk::bulk, kv::hash, watch::watch,
         images::seal, images::label, node::announcements,
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
-        sharing::rights, sharing::look, sharing::images, sharing::header,
-        letters::list, letters::write, links::list, links::make, links::close, kept::put, kept::get, joint::joint,
-        log::log, members::members, members::change, backup::backup, upgrade::finish,
+        rights::rights, rights::look, rights::images, rights::header,
+        inbox::list, inbox::write, share_links::list, share_links::make, share_links::close, blobs::put, blobs::get, relay::joint,
+        log_tail::log, members::members, members::change, backup::backup, upgrade::finish,
         node::elections, node::status, node::events, node::faults, node::set_faults, node::fail,
         node::shutdown, node::restart, document, metrics::metrics, node::livez, node::readyz,
     ),
@@ -114,7 +115,7 @@ mod tests {
 
     use serde_json::Value;
 
-    use super::super::access::Needs;
+    use super::super::authorization::Needs;
     use super::super::routes;
     use super::*;
 

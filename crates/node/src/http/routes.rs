@@ -8,14 +8,14 @@ use actix_web::http::Method;
 use actix_web::http::header::Allow;
 use actix_web::middleware::from_fn;
 use actix_web::{FromRequest, Handler, HttpRequest, Responder, Route, web};
+use image_cloud_base::protocol::kv::route::KV;
 use utoipa::openapi::HttpMethod;
 
-use super::access::{Access, Needs, Verifier};
+use super::authorization::{Access, Needs, Verifier};
 use super::{
-    backup, bulk, guard, images, joint, kept, kv, letters, links, log, members, metrics, node, openapi, refusal,
-    sharing, upgrade, users, watch,
+    backup, blobs, bulk, error, images, inbox, kv, log_tail, members, metrics, middleware, node, openapi, relay,
+    rights, share_links, upgrade, users, watch,
 };
-use crate::protocol::kv::route::KV;
 
 /// One method of one path.
 pub struct ApiRoute {
@@ -46,23 +46,23 @@ pub fn all() -> Vec<ApiRoute> {
         administrative(on::<users::__path_invite, _, _>(users::invite)),
         administrative(on::<users::__path_expel, _, _>(users::expel)),
         administrative(on::<users::__path_reset, _, _>(users::reset)),
-        signed(on::<sharing::__path_images, _, _>(sharing::images)),
-        signed(on::<sharing::__path_rights, _, _>(sharing::rights)).verified_by(Verifier::Ledger),
-        signed(on::<sharing::__path_look, _, _>(sharing::look)),
-        signed(on::<sharing::__path_header, _, _>(sharing::header)),
-        signed(on::<letters::__path_list, _, _>(letters::list)),
-        signed(on::<letters::__path_write, _, _>(letters::write)),
-        signed(on::<links::__path_list, _, _>(links::list)),
-        signed(on::<links::__path_make, _, _>(links::make)),
-        signed(on::<links::__path_close, _, _>(links::close)),
-        signed(on::<kept::__path_put, _, _>(kept::put)),
-        signed(on::<kept::__path_get, _, _>(kept::get)),
-        signed(on::<joint::__path_joint, _, _>(joint::joint)),
+        signed(on::<rights::__path_images, _, _>(rights::images)),
+        signed(on::<rights::__path_rights, _, _>(rights::rights)).verified_by(Verifier::Ledger),
+        signed(on::<rights::__path_look, _, _>(rights::look)),
+        signed(on::<rights::__path_header, _, _>(rights::header)),
+        signed(on::<inbox::__path_list, _, _>(inbox::list)),
+        signed(on::<inbox::__path_write, _, _>(inbox::write)),
+        signed(on::<share_links::__path_list, _, _>(share_links::list)),
+        signed(on::<share_links::__path_make, _, _>(share_links::make)),
+        signed(on::<share_links::__path_close, _, _>(share_links::close)),
+        signed(on::<blobs::__path_put, _, _>(blobs::put)),
+        signed(on::<blobs::__path_get, _, _>(blobs::get)),
+        signed(on::<relay::__path_joint, _, _>(relay::joint)),
         for_users(on::<images::__path_seal, _, _>(images::seal)),
         for_users(on::<images::__path_label, _, _>(images::label)),
         on::<kv::__path_hash, _, _>(kv::hash),
         looking(on::<node::__path_elections, _, _>(node::elections)),
-        on::<log::__path_log, _, _>(log::log),
+        on::<log_tail::__path_log, _, _>(log_tail::log),
         looking(on::<members::__path_members, _, _>(members::members)),
         administrative(on::<members::__path_change, _, _>(members::change)),
         administrative(on::<backup::__path_backup, _, _>(backup::backup)),
@@ -136,18 +136,14 @@ impl ApiRoute {
         let methods = self.methods();
         let is_kv_write = self.path.starts_with(KV) && !in_actix(&self.method).is_safe();
         let route = self.route.guard(move |context: &GuardContext<'_>| methods.contains(&context.head().method));
-        let route = if is_kv_write { route.wrap(from_fn(guard::shed_writes)) } else { route };
+        let route = if is_kv_write { route.wrap(from_fn(middleware::shed_writes)) } else { route };
         access.protect(route, self.needs, self.verifier)
     }
 }
 
 /// Adds all routes, and the fallback for unknown ones. A request with another method is rejected, and `Allow` lists the valid ones.
 pub fn register(config: &mut web::ServiceConfig, access: &Access) {
-    config.default_service(access.protect(
-        web::to(refusal::no_such_route),
-        Needs::TokenElsewhere,
-        Verifier::Middleware,
-    ));
+    config.default_service(access.protect(web::to(error::no_such_route), Needs::TokenElsewhere, Verifier::Middleware));
     let mut routes = all().into_iter().peekable();
     while let Some(first) = routes.next() {
         let path = first.path.clone();
@@ -158,7 +154,7 @@ pub fn register(config: &mut web::ServiceConfig, access: &Access) {
         let allowed = Allow(of_path.iter().flat_map(ApiRoute::methods).collect());
         let refuse = move |request: HttpRequest| {
             let allowed = allowed.clone();
-            async { refusal::no_such_method(request).await.customize().insert_header(allowed) }
+            async { error::no_such_method(request).await.customize().insert_header(allowed) }
         };
         let refuse = access.protect(web::to(refuse), needs, Verifier::Middleware);
         // A key may have slashes.

@@ -16,14 +16,13 @@ use actix_web::body::MessageBody;
 use actix_web::dev::{ServerHandle, ServiceFactory, ServiceRequest, ServiceResponse};
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
+use image_cloud_base::time::{Moment, now};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-
-use crate::time::{Moment, now};
 
 /// How long a new connection may stay silent, and how long the head of a request may take to arrive.
 const HEAD_TIME: Duration = Duration::from_secs(5);

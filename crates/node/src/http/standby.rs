@@ -10,16 +10,16 @@ use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::guard::{Any, Get, Head};
 use actix_web::middleware::{Next, from_fn};
 use actix_web::{App, Error, HttpRequest, HttpResponse, Route, web};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::status::{NodeStatus, StandbyAnswer};
 use tokio::sync::Notify;
 
-use super::access::{Access, Needs, Verifier};
-use super::refusal::Refusal;
+use super::authorization::{Access, Needs, Verifier};
+use super::error::{self, Refusal};
 use super::server::{Bounds, Server};
-use super::{ServerSettings, guard, node, refusal};
-use crate::node::Shared;
-use crate::protocol::job::route;
-use crate::protocol::problem::ProblemCode;
-use crate::protocol::status::{NodeStatus, StandbyAnswer};
+use super::{ServerSettings, middleware, node};
+use crate::state::Shared;
 
 /// The state of a node that stands by.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub fn stand_by(listener: TcpListener, settings: ServerSettings, standby: Arc<St
         App::new()
             .app_data(access.clone())
             .app_data(standby.clone())
-            .app_data(web::QueryConfig::default().error_handler(refusal::bad_query))
+            .app_data(web::QueryConfig::default().error_handler(error::bad_query))
             .wrap(from_fn(require_known_host))
             .route(route::LIVEZ, read().to(node::livez))
             .route(route::STATUS, protect(read().to(status), Needs::LookElsewhere))
@@ -68,7 +68,7 @@ async fn require_known_host(
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse, Error> {
     let is_named = |host: &str| standby.names.iter().any(|name| name.eq_ignore_ascii_case(host));
-    guard::only_known_hosts(standby.address, is_named, &access, request.request())?;
+    middleware::only_known_hosts(standby.address, is_named, &access, request.request())?;
     next.call(request).await
 }
 

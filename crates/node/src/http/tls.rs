@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
+use image_cloud_base::config::secrets::Credentials;
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-
-use crate::config::secrets::Credentials;
 
 /// The certificate that the server shows. It can be renewed while the server runs.
 #[derive(Debug)]
@@ -62,17 +61,17 @@ pub fn server_config(certificate: Arc<Certificate>) -> Result<ServerConfig, rust
 mod tests {
     use std::net::IpAddr;
 
+    use image_cloud_base::config::secrets::{Authority, Validity};
+    use image_cloud_base::id::NodeId;
     use rustls::pki_types::ServerName;
     use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
 
     use super::*;
-    use crate::config::secrets::{Authority, Validity};
-    use crate::id::NodeId;
 
     /// A client or proxy that offers several protocols must not have to guess which one the server speaks.
     #[test]
     fn http_1_1_is_announced() {
-        let valid = Validity::of_node(crate::time::unix_millis() / 1000);
+        let valid = Validity::of_node(image_cloud_base::time::unix_millis() / 1000);
         let authority = Authority::fresh(valid).unwrap();
         let address = IpAddr::from([127, 0, 0, 1]);
         let issued = authority.issue(NodeId(1), &[], valid).unwrap();

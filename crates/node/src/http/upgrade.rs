@@ -1,12 +1,12 @@
 //! Finishes an upgrade of the cluster.
 
 use actix_web::{HttpResponse, web};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::status::Upgraded;
 
-use super::refusal::Refusal;
-use super::responses::OfUpgrades;
-use crate::node::Node;
-use crate::protocol::job::route;
-use crate::protocol::status::Upgraded;
+use super::error::Refusal;
+use super::openapi_errors::OfUpgrades;
+use crate::services::Node;
 
 /// Finish an upgrade
 ///

@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, web};
+use image_cloud_base::id::{RequestId, UserId};
+use image_cloud_base::protocol::invitation::{InvitationLine, secret_text};
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::sharing::{
+    ClusterIdentity, Invitation, InvitationRequest, Registration, Rotation, UserChanged, Users, route,
+};
+use image_cloud_base::protocol::user::check_name;
+use image_cloud_base::units::format::duration;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::access::Access;
-use super::caller::{self, request_id};
-use super::outgoing::json;
-use super::refusal::Refusal;
-use super::responses::{OfInvitations, OfReads, OfSignedWrites};
-use super::{addresses, body};
-use crate::id::{RequestId, UserId};
-use crate::node::{Node, WhichUsers};
-use crate::protocol::invitation::{InvitationLine, secret_text};
-use crate::protocol::problem::ProblemCode;
-use crate::protocol::sharing::{
-    ClusterIdentity, Invitation, InvitationRequest, Registration, Rotation, UserChanged, Users, route,
-};
-use crate::protocol::user::check_name;
-use crate::protocol::words::duration;
+use super::auth::{self, request_id};
+use super::authorization::Access;
+use super::chunked_body::json;
+use super::error::Refusal;
+use super::openapi_errors::{OfInvitations, OfReads, OfSignedWrites};
+use super::{addresses, body_limits};
+use crate::services::{Node, WhichUsers};
 
 /// How long an invitation may stay open, in milliseconds: a year.
 const INVITATION_LIMIT_MS: u64 = 365 * 24 * 3_600_000;
@@ -40,7 +40,7 @@ pub struct UsersQuery {
 /// What a client must know before it can sign
 #[utoipa::path(get, path = route::IDENTITY, operation_id = "cluster_identity", tag = "users", security(()),
     responses((status = 200, description = "The cluster's name and public key", body = ClusterIdentity),
-        super::responses::OfIdentity))]
+        super::openapi_errors::OfIdentity))]
 pub async fn identity(
     node: web::Data<Node>,
     access: web::Data<Access>,
@@ -79,11 +79,11 @@ pub async fn register(
     node: web::Data<Node>,
     access: web::Data<Access>,
     request: HttpRequest,
-    body: body::SmallBytes,
+    body: body_limits::SmallBytes,
 ) -> Result<HttpResponse, Refusal> {
-    let claim = caller::required_claim(&request)?;
-    caller::check_body(&claim, &body.0)?;
-    let registration: Registration = caller::json(&body.0)?;
+    let claim = auth::required_claim(&request)?;
+    auth::check_body(&claim, &body.0)?;
+    let registration: Registration = auth::json(&body.0)?;
     check_name(&registration.name).map_err(|why| Refusal::new(ProblemCode::BadRequest, why))?;
     // Where strangers can call, directly or through a proxy, only people with an invitation may register.
     json(&node.rights.register(claim, registration, access.every_call).await?, &request)
@@ -99,9 +99,9 @@ pub async fn register(
 pub async fn rotate(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body::SmallBytes,
+    body: body_limits::SmallBytes,
 ) -> Result<HttpResponse, Refusal> {
-    let (signer, Rotation { to }) = caller::signed_command(&node, &request, &body).await?;
+    let (signer, Rotation { to }) = auth::signed_command(&node, &request, &body).await?;
     json(&node.rights.rotate(signer, to).await?, &request)
 }
 
@@ -116,7 +116,7 @@ pub async fn invite(
     node: web::Data<Node>,
     access: web::Data<Access>,
     request: HttpRequest,
-    asked: body::Json<InvitationRequest>,
+    asked: body_limits::Json<InvitationRequest>,
 ) -> Result<HttpResponse, Refusal> {
     let InvitationRequest { for_ms, name } = asked.0;
     if for_ms == 0 || for_ms > INVITATION_LIMIT_MS {

@@ -7,17 +7,17 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::{Stream, stream};
+use image_cloud_base::protocol::kv::{Changed, Item, route};
+use image_cloud_base::protocol::ledger::Change;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use utoipa::IntoParams;
 
-use super::outgoing;
-use super::refusal::Refusal;
-use super::responses::OfWatches;
-use crate::node::Node;
-use crate::protocol::kv::{Changed, Item, route};
-use crate::protocol::ledger::Change;
-use crate::protocol::problem::{Problem, ProblemCode};
+use super::chunked_body;
+use super::error::Refusal;
+use super::openapi_errors::OfWatches;
+use crate::services::Node;
 
 /// How many watchers a node serves at a time.
 const WATCHERS: usize = 256;
@@ -92,7 +92,7 @@ pub async fn watch(
     };
     let failures = node.shared.failures();
     let watcher = Watcher { node: node.into_inner(), prefix: prefix.into(), seen, failures, _place: place };
-    Ok(outgoing::stream("text/event-stream", events(watcher), &request))
+    Ok(chunked_body::stream("text/event-stream", events(watcher), &request))
 }
 
 fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, Refusal> {
@@ -169,8 +169,9 @@ fn piece(changes: Vec<Change>) -> Option<(String, Option<u64>)> {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::protocol::ledger::KeyValue;
+
     use super::*;
-    use crate::protocol::ledger::KeyValue;
 
     fn change(revision: u64, key: &str, bytes: usize) -> Change {
         let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::from(vec![b'x'; bytes]));

@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::status::WrongClock;
+use image_cloud_base::protocol::user::Date;
+use image_cloud_base::time::{self, Moment};
+use image_cloud_core::ledger::MajorityClock;
+use image_cloud_core::membership::Membership;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-
-use crate::core::ledger::MajorityClock;
-use crate::core::membership::Membership;
-use crate::id::MemberId;
-use crate::protocol::status::WrongClock;
-use crate::protocol::user::Date;
-use crate::time::{self, Moment};
 
 /// The readings of the members' clocks that this node has heard. Clones share them.
 #[derive(Clone)]

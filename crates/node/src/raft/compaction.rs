@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-pub(crate) use crate::core::compaction::Limits;
+pub(crate) use image_cloud_core::compaction::Limits;
 
-use crate::core::compaction::{Compaction, Seen};
+use image_cloud_base::time;
+use image_cloud_core::compaction::{Compaction, Seen};
+
 use crate::raft::RaftSettings;
 use crate::raft::group::Group;
 use crate::raft::log_store::{LogBytes, LogDisk};
 use crate::raft::types::{Tokio, position};
-use crate::time;
 
 /// How often the size of the log is checked. A log that grows by 100 MiB a second exceeds its limit by 5 MiB at most.
 const CHECK_EVERY: Duration = Duration::from_millis(50);

@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use image_cloud_base::id::{MemberId, Term};
+use image_cloud_base::protocol::codec::CodecError;
+use image_cloud_base::protocol::status::Leadership;
 use thiserror::Error;
-
-use crate::id::{MemberId, Term};
-use crate::protocol::codec::CodecError;
-use crate::protocol::status::Leadership;
 
 /// Why Raft cannot run, or runs no longer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

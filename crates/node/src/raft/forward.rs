@@ -5,16 +5,16 @@ use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::frame::Lane;
+use image_cloud_base::protocol::ledger::{Caller, Write};
 
 use super::RaftNode;
-use crate::id::MemberId;
-use crate::protocol::frame::Lane;
-use crate::protocol::ledger::{Caller, Write};
 use crate::raft::error::ProposeError;
+use crate::raft::forward_response::{NotWritten, Written};
 use crate::raft::group::ANSWER_LIMIT;
 use crate::raft::messages::{Request, Response};
 use crate::raft::network::{self, CallError};
-use crate::raft::written::{NotWritten, Written};
 
 /// Carries out a write here if this node leads, and otherwise forwards it to the leader.
 pub(super) async fn write(node: &RaftNode, write: Write) -> Result<Written, ProposeError> {

@@ -9,6 +9,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use image_cloud_base::id::{LogPosition, MemberId, Term};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::election::Campaign;
+use image_cloud_base::protocol::frame::Lane;
+use image_cloud_base::protocol::ledger::Write;
+use image_cloud_base::protocol::membership::{NEARLY_CAUGHT_UP, Place};
+use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::time::{self, Moment};
+use image_cloud_core::membership::connection_policy::{CallerStatus, Kind, admit};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError,
@@ -21,24 +30,15 @@ use openraft::type_config::alias::InstantOf;
 use openraft::{AsyncRuntime, Config, Instant, Raft, ServerState, SnapshotPolicy};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::core::membership::admission::{CallerStatus, Kind, admit};
-use crate::id::{LogPosition, MemberId, Term};
-use crate::protocol::codec;
-use crate::protocol::election::Campaign;
-use crate::protocol::frame::Lane;
-use crate::protocol::ledger::Write;
-use crate::protocol::membership::{NEARLY_CAUGHT_UP, Place};
-use crate::protocol::status::Leadership;
-use crate::raft::ballot::Ballot;
 use crate::raft::error::{CampaignError, HandOverError, ProposeError, RaftError};
-use crate::raft::lead_checks::LeadChecks;
-use crate::raft::machine::Machine;
+use crate::raft::forward_response::{NotWritten, Written};
 use crate::raft::messages::{Appended, Chunk, Envelope, NotTransferred, Request, Response, Transfer};
 use crate::raft::network::{self, LinkHealths, MESSAGE_ENTRIES, Network, RaftTransport};
+use crate::raft::read_index::LeadChecks;
+use crate::raft::state_machine::Machine;
 use crate::raft::types::{Command, Snapshot, SnapshotMeta, Types, Vote, position};
-use crate::raft::written::{NotWritten, Written};
+use crate::raft::vote_tracker::Ballot;
 use crate::raft::{Applied, RaftSettings};
-use crate::time::{self, Moment};
 
 /// The longest time that an election waits for this node's own Raft. One call that hangs must not hold up the next round.
 pub const ELECTION_WAIT: Duration = Duration::from_millis(100);

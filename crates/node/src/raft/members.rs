@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::membership::{NEARLY_CAUGHT_UP, Place};
+use image_cloud_core::membership::Membership;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as ApiError};
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
 use thiserror::Error;
 
-use crate::core::membership::Membership;
-use crate::id::MemberId;
-use crate::protocol::membership::{NEARLY_CAUGHT_UP, Place};
 use crate::raft::error::RaftError;
 use crate::raft::group::Group;
 use crate::raft::types::{StoredMembership, Types, position};

@@ -1,17 +1,17 @@
 //! The messages between members of the Raft group, as they are sent. The library has types for most of them, but these may change with its
 //! version, and nodes of two releases must understand one another.
 
+use image_cloud_base::id::{LogPosition, MemberId, Term};
+use image_cloud_base::protocol::frame::Opaque;
+use image_cloud_base::protocol::ledger::Write;
 use openraft::AsyncRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::id::{LogPosition, MemberId, Term};
-use crate::protocol::frame::Opaque;
-use crate::protocol::ledger::Write;
+use crate::raft::forward_response::{NotWritten, Written};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Types, Vote};
-use crate::raft::written::{NotWritten, Written};
 
 /// A request to one incarnation of a node. Another incarnation at the same address must not accept it.
 #[derive(Serialize, Deserialize)]

@@ -50,34 +50,34 @@
 //! however wrong, lets a key expire more than 1 % early, or an answer be forgotten within its minute. While nobody leads, the stamp stands
 //! still, and keys live that much longer.
 
-mod disk_room;
+mod disk_space;
 pub mod error;
 pub mod group;
-pub mod log_end;
 pub mod log_store;
-pub mod machine;
+pub mod log_tail;
 pub mod snapshot;
+pub mod stall_timer;
 pub mod state;
+pub mod state_machine;
 pub mod types;
-pub mod wait_clock;
 
-mod ballot;
+mod change_feed;
 mod cluster_clock;
 mod compaction;
-mod entry_text;
-mod feed;
+mod entry_display;
 pub mod forward;
-mod lead_checks;
 mod members;
 pub mod messages;
 mod network;
 mod proposals;
+mod read_index;
 mod replica;
 #[cfg(test)]
 mod tests;
+mod vote_tracker;
 
-mod view;
-mod written;
+mod election_view;
+mod forward_response;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -90,38 +90,39 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::disk_room::DiskRoom;
-pub use self::disk_room::reserved;
+pub use self::change_feed::Forgotten;
+use self::disk_space::DiskRoom;
+pub use self::disk_space::reserved;
 pub use self::error::{CampaignError, HandOverError, HashError, ProposeError, RaftError};
-pub use self::feed::Forgotten;
+pub use self::forward_response::Written;
 pub use self::members::MembershipError;
 pub use self::network::{RaftTransport, TransportError};
 pub use self::replica::Replica;
 pub use self::types::{Command, Outcome};
-pub use self::written::Written;
+
+use image_cloud_base::fs::create_private_directory;
+use image_cloud_base::id::{ClusterId, LogPosition, MemberId, Term};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::election::{Cause, ElectionResult};
+use image_cloud_base::protocol::ledger::{Answer, Change, Request, Write};
+use image_cloud_base::protocol::log_tail::LogEnd;
+use image_cloud_base::protocol::status::{Leadership, WrongClock};
+use image_cloud_base::protocol::user::Date;
+use image_cloud_base::time::{self, Moment};
+use image_cloud_core::election::RaftView;
+use image_cloud_core::ledger::Ledger;
+use image_cloud_core::membership::Membership;
+use image_cloud_core::membership::connection_policy::Confirmed;
 
 use self::cluster_clock::ClusterClock;
 use self::group::Group;
 use self::log_store::{LogDisk, LogStore, SEGMENT_BYTES};
-use self::machine::Machine;
 use self::proposals::Proposals;
 use self::snapshot::FileSnapshots;
+use self::stall_timer::WaitClock;
+use self::state_machine::Machine;
 use self::types::{Tokio, position};
-use self::wait_clock::WaitClock;
-use crate::config::create_private_directory;
-use crate::core::election::RaftView;
-use crate::core::ledger::Ledger;
-use crate::core::membership::Membership;
-use crate::core::membership::admission::Confirmed;
-use crate::id::{ClusterId, LogPosition, MemberId, Term};
-use crate::protocol::codec;
-use crate::protocol::election::{Cause, ElectionResult};
-use crate::protocol::ledger::{Answer, Change, Request, Write};
-use crate::protocol::level::Level;
-use crate::protocol::log::LogEnd;
-use crate::protocol::status::{Leadership, WrongClock};
-use crate::protocol::user::Date;
-use crate::time::{self, Moment};
 
 /// How Raft runs on this node.
 #[derive(Clone, Debug)]
@@ -412,7 +413,7 @@ impl RaftNode {
     /// # Errors
     /// I/O errors of the log's disk.
     pub async fn last_entries(&self, last: usize, all: bool) -> io::Result<LogEnd> {
-        log_end::of_running(&self.log, self.group.me().node, &self.group.view(), last, all).await
+        log_tail::of_running(&self.log, self.group.me().node, &self.group.view(), last, all).await
     }
 
     /// Reads the ledger as applied here, and returns the number of applied entries with the result. `read` must be quick, because no entry

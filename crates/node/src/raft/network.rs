@@ -10,6 +10,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use image_cloud_base::id::{MemberId, Term};
+use image_cloud_base::protocol::codec::{self, CodecError};
+use image_cloud_base::protocol::frame::{Lane, Opaque, time_on_the_way};
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::time::{self, Moment};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{
@@ -21,14 +26,9 @@ use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, Raf
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::id::{MemberId, Term};
-use crate::protocol::codec::{self, CodecError};
-use crate::protocol::frame::{Lane, Opaque, time_on_the_way};
-use crate::protocol::membership::Place;
-use crate::raft::ballot::Ballot;
 use crate::raft::messages::{Append, Chunk, Envelope, Request, Response};
 use crate::raft::types::{Snapshot, Types, Vote};
-use crate::time::{self, Moment};
+use crate::raft::vote_tracker::Ballot;
 
 /// The size of a snapshot's chunks. Each is sent after the answer to the one before.
 const CHUNK_BYTES: usize = 8 << 20;

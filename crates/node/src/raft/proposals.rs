@@ -14,24 +14,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use image_cloud_base::id::Term;
+use image_cloud_base::protocol::frame::time_on_the_way;
+use image_cloud_base::protocol::kv::OPERATIONS_LIMIT;
+use image_cloud_base::protocol::ledger::{Answer, Request, Stamp, Write};
+use image_cloud_base::protocol::user::{Date, NAME_LIMIT};
+use image_cloud_base::time;
+use image_cloud_core::group_commit::GroupCommit;
+use image_cloud_core::ledger::{IDLE_MS, LeaderClock, Ledger};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant, ServerState};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use crate::core::group_commit::GroupCommit;
-use crate::core::ledger::{IDLE_MS, LeaderClock, Ledger};
-use crate::id::Term;
-use crate::protocol::frame::time_on_the_way;
-use crate::protocol::kv::OPERATIONS_LIMIT;
-use crate::protocol::ledger::{Answer, Request, Stamp, Write};
-use crate::protocol::user::{Date, NAME_LIMIT};
 use crate::raft::cluster_clock::ClusterClock;
 use crate::raft::error::ProposeError;
 use crate::raft::group::Group;
+use crate::raft::stall_timer::WaitClock;
 use crate::raft::types::{Command, Outcome, Types};
-use crate::raft::wait_clock::WaitClock;
-use crate::time;
 
 /// The most bytes of unanswered writes: 64 MiB. A single write may exceed it.
 const WAITING_BYTES_LIMIT: u64 = 64 << 20;
@@ -387,12 +387,12 @@ fn refuse_new(taken: &mut Vec<Waiting>, needs_no_room: impl Fn(&Write) -> bool) 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use image_cloud_base::id::RequestId;
+    use image_cloud_base::protocol::codec;
+    use image_cloud_base::protocol::ledger::{Expectation, KvOperation};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::id::RequestId;
-    use crate::protocol::codec;
-    use crate::protocol::ledger::{Expectation, KvOperation};
 
     fn operation() -> impl Strategy<Value = KvOperation> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::stream;
+use image_cloud_base::id::{ClusterId, LogPosition, MemberId};
+use image_cloud_base::protocol::codec::{self, CodecError};
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_core::ledger::Ledger;
 use openraft::Membership;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 
 use super::log_store::SEGMENT_BYTES;
-use super::machine::Applied;
 use super::state::State;
+use super::state_machine::Applied;
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tokio, Types, Vote, position};
 use super::{RaftError, RaftNode, open_stores, storage_error};
-use crate::core::ledger::Ledger;
-use crate::id::{ClusterId, LogPosition, MemberId};
-use crate::protocol::codec::{self, CodecError};
-use crate::protocol::membership::Place;
 
 /// The replicated state, with its place in the log and the members of its cluster.
 #[derive(Clone, Debug)]

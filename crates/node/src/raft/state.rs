@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use image_cloud_base::config::newest_level;
+use image_cloud_base::id::{ClusterId, MemberId};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::codec::{self, CodecError};
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::ledger::{Change, Write};
+use image_cloud_core::ledger::{Kept, Ledger, Letters, Links, Resets, Withdrawals};
 use serde::{Serialize, Serializer};
 
-use crate::config::newest_level;
-use crate::core::ledger::{Kept, Ledger, Letters, Links, Resets, Withdrawals};
-use crate::id::{ClusterId, MemberId};
-use crate::protocol::codec::{self, CodecError};
-use crate::protocol::election::ElectionResult;
-use crate::protocol::ledger::{Change, Write};
-use crate::protocol::level::Level;
 use crate::raft::types::{Command, Outcome};
 
 /// How many elections the state remembers.
@@ -176,10 +176,11 @@ fn cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::{Incarnation, NodeId, Term};
+    use image_cloud_base::protocol::election::Cause;
+    use image_cloud_base::protocol::status::Leadership;
+
     use super::*;
-    use crate::id::{Incarnation, NodeId, Term};
-    use crate::protocol::election::Cause;
-    use crate::protocol::status::Leadership;
 
     fn member(node: u16, incarnation: u64) -> MemberId {
         MemberId { node: NodeId(node), incarnation: Incarnation(incarnation) }

@@ -8,23 +8,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::frame::Lane;
+use image_cloud_base::protocol::ledger::{KvOperation, Write};
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::time;
+use image_cloud_core::membership::Membership;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use crate::core::membership::Membership;
-use crate::id::{Incarnation, MemberId, NodeId, RequestId};
-use crate::protocol::codec;
-use crate::protocol::frame::Lane;
-use crate::protocol::ledger::{KvOperation, Write};
-use crate::protocol::membership::Place;
 use crate::raft::log_store::{LogStore, SEGMENT_BYTES};
-use crate::raft::machine::Machine;
 use crate::raft::messages::{Append, Envelope, Request, Response};
 use crate::raft::snapshot::FileSnapshots;
 use crate::raft::state::State;
+use crate::raft::state_machine::Machine;
 use crate::raft::types::{Command, Tokio, Types, Vote};
 use crate::raft::{CampaignError, HashError, ProposeError, RaftNode, RaftSettings, RaftTransport, TransportError};
-use crate::time;
 
 fn open(directory: &Path) -> io::Result<LogStore> {
     LogStore::open(directory, &directory.join("begun"), SEGMENT_BYTES)

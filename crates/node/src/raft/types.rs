@@ -5,15 +5,14 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use image_cloud_base::id::{LogPosition, MemberId, Term};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::ledger::{Answer, Stamp, Write};
+use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::protocol::user::Date;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
-
-use crate::id::{LogPosition, MemberId, Term};
-use crate::protocol::election::ElectionResult;
-use crate::protocol::ledger::{Answer, Stamp, Write};
-use crate::protocol::level::Level;
-use crate::protocol::membership::Place;
-use crate::protocol::user::Date;
 
 /// The commands that a log entry may carry. Add new ones at the end, because a command's place in this enum is its number on disk. Propose
 /// them only once the cluster has their [`Level`].

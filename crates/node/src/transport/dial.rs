@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, OtherLevel, Purpose, Refusal, Welcome};
+use image_cloud_base::protocol::membership::Introduction;
+use image_cloud_core::failure_detector::ProbeOutcome;
 use rustix::net::sockopt;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 
-use crate::core::liveness::ProbeOutcome;
-use crate::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
-use crate::protocol::address::Address;
-use crate::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, OtherLevel, Purpose, Refusal, Welcome};
-use crate::protocol::level::Level;
-use crate::protocol::membership::Introduction;
-use crate::transport::names::{NoAddress, resolve, unanswered};
+use crate::transport::dns::{NoAddress, resolve, unanswered};
+use crate::transport::framing::{FrameReader, WireError, encode_frame, write_within};
 use crate::transport::tls::{NodeTls, PeerStream};
-use crate::transport::wire::{FrameReader, WireError, encode_frame, write_within};
 
 /// Why there is no connection.
 #[derive(Debug, Error)]

@@ -38,14 +38,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::network_faults::{FaultError, LinkFault};
+use image_cloud_base::time::{self, Moment};
+use image_cloud_core::network_faults::{self as core, Direction, Verdict};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::core::faults::{self as core, Direction, Verdict};
-use crate::id::NodeId;
-use crate::protocol::codec::LIMIT_BYTES;
-use crate::protocol::fault::{FaultError, LinkFault};
-use crate::time::{self, Moment};
-use crate::transport::gate::Gate;
+use crate::transport::failure_gate::Gate;
 
 /// How many delayed frames one connection holds. A further one is dropped, as in the queue of a router. Heartbeats every 20 ms fill it in
 /// 20 s: the longest delay plus its jitter.

@@ -12,30 +12,30 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use image_cloud_base::config::newest_level;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
+use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::frame::{
+    self, HELLO_LIMIT_BYTES, Hello, NodeFrame, Opaque, OtherLevel, Purpose, Refusal, Welcome,
+};
+use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_base::time::{self, Moment};
+use image_cloud_core::membership::Membership;
+use image_cloud_core::membership::connection_policy::{Confirmed, Here, is_shut_out};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::config::newest_level;
-use crate::core::membership::Membership;
-use crate::core::membership::admission::{Confirmed, Here, is_shut_out};
-use crate::id::{MemberId, NodeId};
-use crate::protocol::codec::LIMIT_BYTES;
-use crate::protocol::election::{ElectionMessage, Heartbeat};
-use crate::protocol::frame::{
-    self, HELLO_LIMIT_BYTES, Hello, NodeFrame, Opaque, OtherLevel, Purpose, Refusal, Welcome,
-};
-use crate::protocol::kept::{KeptRequest, KeptResponse};
-use crate::protocol::membership::{Introduction, Place};
-use crate::protocol::sync::{StateSync, StateSyncResponse};
-use crate::time::{self, Moment};
 use crate::transport::faults::{Faults, Outlet};
-use crate::transport::logs::Logs;
+use crate::transport::framing::{FrameReader, WireError, encode_frame, write_within};
+use crate::transport::log_position::Logs;
+use crate::transport::rate_limited_log::Warnings;
 use crate::transport::tls::{Accepted, NodeTls, PeerStream};
-use crate::transport::warnings::Warnings;
-use crate::transport::wire::{FrameReader, WireError, encode_frame, write_within};
 use crate::transport::{Gate, OwnStatus};
 
 /// Requests of one connection that may be worked on at the same time; further ones wait in the socket.

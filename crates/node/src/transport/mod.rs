@@ -2,20 +2,21 @@
 //! [`Purpose`]. Those that an election or a new leader needs are opened in advance, the others with their first message.
 
 pub mod dial;
+pub mod dns;
+pub mod failure_gate;
 pub mod faults;
-pub mod gate;
-pub mod logs;
-pub mod names;
+pub mod framing;
+pub mod lan_addresses;
+pub mod log_position;
+mod rate_limited_log;
 pub mod tls;
-mod tls_fault;
-mod warnings;
-pub mod wire;
+mod tls_error;
 
-mod acquaintances;
-mod beat;
-mod calls;
-mod link;
+mod connector;
+mod heartbeat;
 pub mod listener;
+mod peer_registry;
+mod rpc;
 #[cfg(test)]
 mod tests;
 
@@ -27,31 +28,32 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub use self::acquaintances::OwnStatus;
-pub use self::calls::CallError;
 pub use self::dial::{DialError, probe};
+pub use self::failure_gate::Gate;
 pub use self::faults::Faults;
-pub use self::gate::Gate;
+pub use self::peer_registry::OwnStatus;
+pub use self::rpc::CallError;
 pub use self::tls::NodeTls;
 
-use self::acquaintances::Acquaintances;
-use self::calls::{Outgoing, QUEUE_LIMIT};
+use image_cloud_base::id::{Incarnation, MemberId, NodeId};
+use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::frame::{Lane, NodeFrame, Opaque, Purpose};
+use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_base::protocol::status::OldCopy;
+use image_cloud_base::time::{self, Moment};
+use image_cloud_core::failure_detector::ProbeOutcome;
+use image_cloud_core::membership::Membership;
+use image_cloud_core::network_faults::Verdict;
+
+use self::connector::{Caller, Link, Peer, Places};
 use self::dial::Target;
-use self::link::{Caller, Link, Peer, Places};
-use self::logs::Logs;
-use crate::core::faults::Verdict;
-use crate::core::liveness::ProbeOutcome;
-use crate::core::membership::Membership;
-use crate::id::{Incarnation, MemberId, NodeId};
-use crate::protocol::address::Address;
-use crate::protocol::election::{ElectionMessage, Heartbeat};
-use crate::protocol::frame::{Lane, NodeFrame, Opaque, Purpose};
-use crate::protocol::kept::{KeptRequest, KeptResponse};
-use crate::protocol::level::Level;
-use crate::protocol::membership::{Introduction, Place};
-use crate::protocol::status::OldCopy;
-use crate::protocol::sync::{StateSync, StateSyncResponse};
-use crate::time::{self, Moment};
+use self::log_position::Logs;
+use self::peer_registry::Acquaintances;
+use self::rpc::{Outgoing, QUEUE_LIMIT};
 
 /// How often a silent node (see [`Links::set_silent`]) still sends a heartbeat. If two nodes fell silent because neither heard the other,
 /// one of them must speak first. Within a second the other nodes have elected a leader.
@@ -131,14 +133,14 @@ impl Shared {
             incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
         };
         let link = |purpose| Link::new(&self.caller, &peer, purpose, self.faults.clone());
-        let beat = beat::run(link(Purpose::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
+        let beat = heartbeat::run(link(Purpose::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
         let beat = tokio::spawn(beat).abort_handle();
         let mut queues = BTreeMap::new();
         for purpose in
             Lane::ALL.map(Purpose::Raft).into_iter().chain([Purpose::Control, Purpose::Kept, Purpose::Pieces])
         {
             let (sender, receiver) = mpsc::channel(QUEUE_LIMIT);
-            tokio::spawn(calls::run(link(purpose), self.gate.clone(), receiver));
+            tokio::spawn(rpc::run(link(purpose), self.gate.clone(), receiver));
             queues.insert(purpose, sender);
         }
         PeerConnections { peer, queues, beat }
@@ -273,7 +275,7 @@ impl Links {
         if self.shared.gate.is_shut() {
             return Ok(());
         }
-        let frame = wire::encode_frame(&NodeFrame::Election(message))?;
+        let frame = framing::encode_frame(&NodeFrame::Election(message))?;
         self.queue(To::Node(to), Purpose::Control, Outgoing { frame, waiter: None, limit: SEND_TIMEOUT })
     }
 
@@ -400,7 +402,7 @@ impl Links {
     ) -> Result<NodeFrame, CallError> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        let frame = wire::encode_frame(&frame(id))?;
+        let frame = framing::encode_frame(&frame(id))?;
         self.queue(to, purpose, Outgoing { frame, waiter: Some((id, sender)), limit })?;
         match receiver.await {
             Ok(result) => result.map_err(CallError::Unreachable),

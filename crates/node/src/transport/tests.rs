@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::election::{ElectionMessage, RoundId};
+use image_cloud_base::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, Lane, Purpose, Welcome};
+use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_core::failure_detector::ProbeOutcome;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 use super::dial::{DialError, Target, dial, probe};
-use super::logs::{Logs, NoLogs};
+use super::framing::{FrameReader, WireError, encode_frame};
+use super::log_position::{Logs, NoLogs};
 use super::tls::for_tests::{authority, tls_of};
 use super::tls::{Accepted, TlsFault};
-use super::wire::{FrameReader, WireError, encode_frame};
 use super::{CallError, Faults, Gate, LinkSettings, Links, NodeTls};
-use crate::core::liveness::ProbeOutcome;
-use crate::id::{Incarnation, LogPosition, MemberId, NodeId};
-use crate::protocol::codec::LIMIT_BYTES;
-use crate::protocol::election::{ElectionMessage, RoundId};
-use crate::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, Lane, Purpose, Welcome};
-use crate::protocol::level::Level;
-use crate::protocol::membership::{Introduction, Place};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -91,12 +91,12 @@ async fn calls_to_an_absent_peer_fail_at_once() {
     let vacant = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     assert_eq!(probe(&vacant.into(), DEADLINE).await, ProbeOutcome::Refused);
     let links = links_to(vacant);
-    let started = crate::time::now();
+    let started = image_cloud_base::time::now();
     for _ in 0..1_000 {
         let answer = links.raft(member(2), Lane::Vote, vec![1], DEADLINE).await;
         assert!(matches!(answer, Err(CallError::Unreachable(_))), "{answer:?}");
     }
-    assert!(crate::time::now().since(started) < DEADLINE);
+    assert!(image_cloud_base::time::now().since(started) < DEADLINE);
     let unknown = links.raft(member(9), Lane::Vote, vec![1], DEADLINE).await;
     assert!(matches!(unknown, Err(CallError::UnknownNode)), "{unknown:?}");
 }

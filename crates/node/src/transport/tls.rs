@@ -4,6 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::transport::framing::FrameReader;
+pub use crate::transport::tls_error::{HandshakeError, TlsFault};
+use image_cloud_base::config::secrets::{Credentials, node_name, node_of_name};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::time::unix_millis;
 use parking_lot::RwLock;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -19,12 +24,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::EndEntityCert;
-
-use crate::config::secrets::{Credentials, node_name, node_of_name};
-use crate::id::NodeId;
-use crate::time::unix_millis;
-pub use crate::transport::tls_fault::{HandshakeError, TlsFault};
-use crate::transport::wire::FrameReader;
 
 /// The first byte of a TLS connection: a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
@@ -290,8 +289,9 @@ impl ServerCertVerifier for ExplainingVerifier<WebPkiServerVerifier> {
 pub(crate) mod for_tests {
     //! Certificates made in memory.
 
+    use image_cloud_base::config::secrets::{Authority, Validity};
+
     use super::*;
-    use crate::config::secrets::{Authority, Validity};
 
     pub(crate) fn now_s() -> u64 {
         unix_millis() / 1000

@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::KvOperation;
 
-use super::clues::Clues;
+use super::inference::Clues;
 use super::model::Model;
 use super::{Answer, Call, NEVER, NotLinearizable, Question, Told};
 

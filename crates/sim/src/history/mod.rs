@@ -5,7 +5,7 @@
 
 pub mod by_index;
 pub mod by_search;
-mod clues;
+mod inference;
 pub mod model;
 
 use std::fmt;

@@ -4,9 +4,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use crate::TestCluster;
-use crate::interposer;
 use crate::nemesis::packets;
+use crate::{TestCluster, interposer};
 
 pub struct Clocks {
     directory: PathBuf,

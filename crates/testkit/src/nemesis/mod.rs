@@ -9,12 +9,11 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Duration;
 
-use clocks::Clocks;
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::fault::LinkFault;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::sync::FailCommand;
+use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::state_sync::FailCommand;
 use image_cloud_base::time::now;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -23,6 +22,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{TestCluster, wait_for};
+use clocks::Clocks;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Strike {

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use image_cloud_base::time::now;
+use image_cloud_client::{ClientError, Cluster};
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Config, Editor};
@@ -14,11 +16,9 @@ use tokio::time::{sleep, timeout};
 
 use super::completion::Completion;
 use super::{Arguments, Outcome, Shell};
-use crate::exit::{CommandError, Exit};
-use crate::identity::StoreArguments;
-use crate::target::TargetArguments;
-use image_cloud::client::{ClientError, Cluster};
-use image_cloud::time::now;
+use crate::support::exit::{CommandError, Exit};
+use crate::support::keystore::StoreArguments;
+use crate::support::target::TargetArguments;
 
 /// How many lines the history keeps.
 const HISTORY_LINES: usize = 1000;
@@ -33,7 +33,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn typed(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let shell = Shell::new(arguments, target);
     // Commands may listen for SIGTERM. After that the signal no longer ends the program by itself, so the shell must.
-    tokio::spawn(end_on_sigterm(crate::watch(SignalKind::terminate())?));
+    tokio::spawn(end_on_sigterm(crate::support::signals::watch(SignalKind::terminate())?));
     let (sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
     tokio::spawn(follow_leader(target.clone(), sender, poll_now.clone()));
@@ -102,8 +102,8 @@ async fn follow_leader(target: TargetArguments, prompt: watch::Sender<String>, p
 
 /// Runs a line until it is done or the user presses Ctrl-C.
 async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, CommandError> {
-    let mut interrupt = crate::watch(SignalKind::interrupt())?;
-    let blocked = tokio::spawn(end_if_blocked(crate::watch(SignalKind::interrupt())?));
+    let mut interrupt = crate::support::signals::watch(SignalKind::interrupt())?;
+    let blocked = tokio::spawn(end_if_blocked(crate::support::signals::watch(SignalKind::interrupt())?));
     let running = shell.run(line.as_bytes(), "");
     tokio::pin!(running);
     let outcome = tokio::select! {
@@ -111,10 +111,10 @@ async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, Com
         _ = interrupt.recv() => {
             // The terminal has written `^C` on this line.
             eprintln!();
-            if crate::IS_SERVING.load(Ordering::Relaxed) {
+            if crate::support::signals::IS_SERVING.load(Ordering::Relaxed) {
                 // `client serve` has received the signal, too. Give it time to tell the cluster that it ends.
-                let _ = timeout(crate::TIME_TO_LEAVE, running).await;
-                crate::IS_SERVING.store(false, Ordering::Relaxed);
+                let _ = timeout(crate::support::signals::TIME_TO_LEAVE, running).await;
+                crate::support::signals::IS_SERVING.store(false, Ordering::Relaxed);
             }
             Outcome::Failed(Exit::Interrupted)
         }
@@ -126,8 +126,8 @@ async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, Com
 /// Ends the shell on SIGTERM. `client serve` first gets time to tell the cluster that it ends.
 async fn end_on_sigterm(mut terminate: Signal) {
     terminate.recv().await;
-    let end = now() + crate::TIME_TO_LEAVE;
-    while crate::IS_SERVING.load(Ordering::Relaxed) && now() < end {
+    let end = now() + crate::support::signals::TIME_TO_LEAVE;
+    while crate::support::signals::IS_SERVING.load(Ordering::Relaxed) && now() < end {
         sleep(LEADER_WAIT).await;
     }
     std::process::exit(Exit::Terminated as i32);
@@ -136,7 +136,7 @@ async fn end_on_sigterm(mut terminate: Signal) {
 /// Ends the shell at the second Ctrl-C. A command that computes or reads standard input notices the first one only when it is done.
 async fn end_if_blocked(mut interrupt: Signal) {
     interrupt.recv().await;
-    sleep(crate::TIME_TO_END).await;
+    sleep(crate::support::signals::TIME_TO_END).await;
     eprintln!("client: the command ends as soon as it can; Ctrl-C again ends the shell");
     interrupt.recv().await;
     std::process::exit(Exit::Interrupted as i32);

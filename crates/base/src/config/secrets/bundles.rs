@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::authority::{Authority, Validity};
+use super::certificate_authority::{Authority, Validity};
 use super::cluster_key::{self, CLUSTER_KEY_FILE};
 use super::files::{self, SecretDirectory};
 use super::{ADMIN_TOKEN_FILE, AUTHORITY_FILE, AdminToken, OLD_KEYS_FILE, SecretsError, now_s};

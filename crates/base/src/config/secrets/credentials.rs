@@ -11,7 +11,7 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::files::{self, SecretDirectory, unusable};
 use super::{AUTHORITY_FILE, SecretsError};
-use crate::config::text;
+use crate::config::text_encoding;
 use crate::id::NodeId;
 
 pub(super) const DAY_S: u64 = 24 * 60 * 60;
@@ -182,7 +182,7 @@ pub(super) fn key_file(node: NodeId) -> String {
 /// A file that cannot be read, or that holds no certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, SecretsError> {
     let file = std::fs::read(path).map_err(unusable(path))?;
-    let text = text::decode(&file).unwrap_or_default();
+    let text = text_encoding::decode(&file).unwrap_or_default();
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),

@@ -9,7 +9,8 @@ use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use data_encoding::HEXLOWER;
 
 use super::SecretsError;
-use crate::config::{create_directory, text};
+use crate::config::text_encoding;
+use crate::fs::create_directory;
 
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
@@ -173,7 +174,7 @@ pub fn read(path: &Path) -> Result<String, SecretsError> {
     refuse_if_others_may_use(path, &file.metadata().map_err(unusable(path))?, FILE_MODE)?;
     let mut bytes = Vec::new();
     file.take(FILE_LIMIT).read_to_end(&mut bytes).map_err(unusable(path))?;
-    text::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
+    text_encoding::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
 }
 
 /// `N` fresh random bytes.

@@ -15,8 +15,8 @@
 //! [`of_bundle`] only reads them.
 
 mod admin_token;
-mod authority;
 pub mod bundles;
+mod certificate_authority;
 mod cluster_key;
 mod credentials;
 mod files;
@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 pub use admin_token::{ADMIN_TOKEN_FILE, AdminToken};
-pub use authority::{Authority, NODE_YEARS, Validity};
+pub use certificate_authority::{Authority, NODE_YEARS, Validity};
 pub use cluster_key::{CLUSTER_KEY_FILE, KeyBytes, read_cluster_key};
 pub use credentials::{
     CertificateFault, Credentials, cluster_of_authority, node_name, node_of_name, read_certificates,
@@ -38,7 +38,7 @@ pub use files::{SecretDirectory, random, read as read_secret};
 pub use identity_file::{IdentityFile, JoinedCluster, Passphrase, SECRET_BYTES};
 pub use key_ring::{ClusterKeys, OLD_KEYS_FILE, read_cluster_keys};
 
-use crate::config::text::NotText;
+use crate::config::text_encoding::NotText;
 use crate::id::{KeyId, NodeId};
 use crate::protocol::address::Address;
 use crate::time::unix_millis;

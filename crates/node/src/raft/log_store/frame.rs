@@ -17,9 +17,9 @@
 use std::io;
 use std::ops::Range;
 
+use image_cloud_base::protocol::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::codec::{self, CodecError};
 use crate::raft::types::{Entry, LogId, Payload, Vote};
 
 /// Length of a segment's head, in bytes. It is one sector: most disks write it whole or not at all, also in a crash.

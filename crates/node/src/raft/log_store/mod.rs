@@ -24,15 +24,15 @@
 //! Why not the crate raft-log? It writes a new file length with each sync, keeps its last file in memory, needs two more threads, and
 //! cannot tell damage from a torn write.
 
-mod contents;
-mod files;
 mod frame;
+mod index;
+mod reader;
 mod segments;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub use files::{LogFiles, read_files};
+pub use reader::{LogFiles, read_files};
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -43,17 +43,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
+use image_cloud_base::protocol::codec;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use self::contents::Found;
 use self::frame::{Step, invalid};
+use self::index::Found;
 use self::writer::{Shared, State, Waiter};
-use crate::protocol::codec;
+use crate::raft::stall_timer::WaitClock;
 use crate::raft::types::{Entry, LogId, Payload, Tokio, Types, Vote};
-use crate::raft::wait_clock::WaitClock;
 
 /// The length of a segment, which is one file of the log. A large last frame may exceed it. Purged segments are deleted whole.
 pub const SEGMENT_BYTES: usize = 8 << 20;

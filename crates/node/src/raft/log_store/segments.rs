@@ -10,8 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::contents::Contents;
 use super::frame::{self, Checkpoint, FRAME_BYTES, FrameKey, HEAD_BYTES, invalid};
+use super::index::Contents;
 
 /// How many zeros are written ahead of the frames. They are few, so that the sync that brings them to the disk stays short.
 const BLANK_BYTES: usize = 128 << 10;

@@ -1,17 +1,16 @@
 //! The log recovers from everything that a crash can leave behind, and refuses all other damage.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use bytes::Bytes;
+use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
+use image_cloud_base::protocol::ledger::{KvOperation, Stamp, Write};
+use image_cloud_base::protocol::user::Date;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
 use super::frame::{self, Checkpoint, FRAME_BYTES, FrameKey, HEAD_BYTES, Record, Step};
 use super::{LogStore, SEGMENT_BYTES};
-use crate::id::{Incarnation, MemberId, NodeId, RequestId};
-use crate::protocol::ledger::{KvOperation, Stamp, Write};
-use crate::protocol::user::Date;
 use crate::raft::types::{Command, Entry, LogId, Payload, Vote};
 
 /// A small segment length, so that a few entries fill several files.

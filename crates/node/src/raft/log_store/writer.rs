@@ -1,21 +1,20 @@
 //! The thread that writes and syncs the log. It brings one frame at a time to the disk, and everything that arrives meanwhile goes into the
 //! next frame. So a single writer never waits for a timer, and hundreds of writers share one sync.
 
-use std::io;
-use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{io, mem};
 
+use image_cloud_base::time;
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::contents::Contents;
 use super::frame::{self, Checkpoint, FRAME_BYTES, Step};
+use super::index::Contents;
 use super::segments::{self, Segment};
+use crate::raft::stall_timer::WaitClock;
 use crate::raft::types::{LogId, Tokio, Types};
-use crate::raft::wait_clock::WaitClock;
-use crate::time;
 
 /// The largest frame buffer that is kept for reuse.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
@@ -281,5 +280,4 @@ fn copy_result(result: &io::Result<()>) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[path = "writer_tests.rs"]
 mod tests;

@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use image_cloud_base::config::secrets::Authority;
+use image_cloud_base::id::{Incarnation, LogPosition, MemberId};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, Lane, NodeFrame, Welcome};
+use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_core::failure_detector::ProbeOutcome;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::config::secrets::Authority;
-use crate::core::liveness::ProbeOutcome;
-use crate::id::{Incarnation, LogPosition, MemberId};
-use crate::protocol::codec::LIMIT_BYTES;
-use crate::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, Lane, NodeFrame, Welcome};
-use crate::protocol::level::Level;
-use crate::protocol::membership::{Introduction, Place};
-use crate::transport::logs::NoLogs;
+use crate::transport::framing::{FrameReader, encode_frame, write_within};
+use crate::transport::log_position::NoLogs;
 use crate::transport::tls::for_tests::{authority, tls_of};
 use crate::transport::tls::{Accepted, NodeTls};
-use crate::transport::wire::{FrameReader, encode_frame, write_within};
 use crate::transport::{CallError, Gate, LinkSettings, Links};
 
 const DEADLINE: Duration = Duration::from_secs(10);

@@ -3,6 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::config::secrets::{Authority, Validity};
+use image_cloud_base::id::{Incarnation, Load, LogPosition, Term};
+use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
+use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::frame::Lane;
+use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::status::NodeState;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -12,15 +19,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::secrets::{Authority, Validity};
-use crate::id::{Incarnation, Load, LogPosition, Term};
-use crate::protocol::fault::LinkFault;
-use crate::protocol::frame::Lane;
-use crate::protocol::kept::{KeptRequest, KeptResponse};
-use crate::protocol::level::Level;
-use crate::protocol::status::NodeState;
 use crate::transport::dial::{Connection, DialError, Target, dial};
-use crate::transport::logs::NoLogs;
+use crate::transport::log_position::NoLogs;
 use crate::transport::tls::for_tests::{authority, now_s, tls_of, tls_valid};
 use crate::transport::tls::{HandshakeError, TlsFault};
 

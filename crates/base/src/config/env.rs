@@ -1,0 +1,278 @@
+//! Environment variables such as `NODE_ID`, which override settings of the configuration. This module parses their texts; the program reads
+//! the environment.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use log::LevelFilter;
+
+use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
+use super::validate::MOST_MS;
+use crate::id::NodeId;
+use crate::protocol::address::Address;
+use crate::units::parse::whole;
+
+/// The id of this node. If it is not set, all other variables are ignored.
+pub const NODE_ID: &str = "NODE_ID";
+/// The HTTP port.
+pub const PORT: &str = "PORT";
+/// The URL of each node by its id, as in `{"2":"http://localhost:8002"}`.
+pub const PEERS_JSON: &str = "PEERS_JSON";
+/// The log level.
+pub const LOG_LEVEL: &str = "LOG_LEVEL";
+/// The variables for Raft's timings, each with the key of the setting that it overrides.
+const TIMINGS: [(&str, &str); 3] = [
+    ("HEARTBEAT_MS", "election.raft_heartbeat_ms"),
+    ("ELECTION_MIN_MS", "election.raft_election_min_ms"),
+    ("ELECTION_MAX_MS", "election.raft_election_max_ms"),
+];
+
+/// The variables that are set, by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Variables(BTreeMap<&'static str, String>);
+
+impl Variables {
+    /// Reads each variable with `read`; empty ones count as unset. Returns none without `NODE_ID`, because many shells set `PORT` for other
+    /// programs.
+    pub fn new(read: impl Fn(&str) -> Option<String>) -> Option<Variables> {
+        let names = [NODE_ID, PORT, PEERS_JSON, LOG_LEVEL].into_iter().chain(TIMINGS.map(|(name, _)| name));
+        let texts = names.filter_map(|name| Some((name, read(name)?.replace(char::is_control, " "))));
+        let texts: BTreeMap<_, _> = texts.filter(|(_, text)| !text.trim().is_empty()).collect();
+        texts.contains_key(NODE_ID).then_some(Variables(texts))
+    }
+
+    /// Removes a variable that a flag or another variable overrides, and returns its text.
+    pub fn remove(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name)
+    }
+
+    /// The id of this node.
+    ///
+    /// # Errors
+    /// [`ConfigError::Variable`] if `NODE_ID` is missing or is not a node id.
+    pub fn node(&self) -> Result<NodeId, ConfigError> {
+        self.value(NODE_ID, str::parse)?.ok_or_else(|| wrong(NODE_ID, "it is missing"))
+    }
+
+    /// The log level, if `LOG_LEVEL` is set.
+    ///
+    /// # Errors
+    /// [`ConfigError::Variable`] if the text is not a log level.
+    pub fn log_level(&self) -> Result<Option<LevelFilter>, ConfigError> {
+        self.value(LOG_LEVEL, |text| {
+            text.parse().map_err(|_| format!("\"{text}\" is no level: use error, warn, info, debug, trace or off"))
+        })
+    }
+
+    /// Applies the variables to the configuration. `listen` has the port of `--listen`, if that is given, and the flag or variable that has
+    /// set it. It takes precedence over `PORT`.
+    ///
+    /// # Errors
+    /// One of them cannot be read, or they contradict one another or the rest of the configuration.
+    pub fn apply(&self, config: &mut ClusterConfig, listen: Option<(u16, String)>) -> Result<(), ConfigError> {
+        self.apply_timings(config)?;
+        let id = self.node()?;
+        let port = match listen {
+            None => self.value(PORT, whole(1..=u16::MAX))?.map(|port| (port, PORT.to_owned())),
+            from_flag => from_flag,
+        };
+        if let Some(nodes) = self.value(PEERS_JSON, nodes)? {
+            config.nodes = nodes;
+            config.origins.note("nodes", PEERS_JSON);
+            match (config.node(id).ok().map(|own| own.http.port()), &port) {
+                (Some(listed), Some((port, by))) if listed != *port => {
+                    log::warn!("node {id}: port {listed} from {PEERS_JSON} is not used, since {by} says {port}");
+                }
+                (Some(_), _) => {}
+                (None, Some((port, _))) => {
+                    let http = SocketAddr::from((Ipv4Addr::LOCALHOST, *port)).into();
+                    config.nodes.push(ConfiguredNode { id, http, peer: None });
+                }
+                (None, None) => {
+                    return Err(wrong(PORT, "it is missing: say where this node listens, as in PORT=8001"));
+                }
+            }
+            config.nodes.sort_by_key(|node| node.id);
+            let is_here = |node: &ConfiguredNode| node.http.is_loopback();
+            if config.node(id).is_ok_and(is_here) && !config.nodes.iter().all(is_here) {
+                let example = format!(
+                    "list node {id} too, where other machines find it, as in \"{id}\":\"https://10.0.0.1:8001\""
+                );
+                return Err(wrong(PEERS_JSON, &example));
+            }
+        }
+        if let (Some((port, by)), Some(own)) = (port, config.nodes.iter_mut().find(|node| node.id == id)) {
+            own.http = own.http.with_port(port);
+            config.origins.note(&format!("nodes.{id}"), by);
+        }
+        // The configuration was valid before, so an error here is the fault of the variables, and the message quotes them.
+        config.validate().map_err(|error| ConfigError::Variable(format!("{self}: {error}")))
+    }
+
+    fn apply_timings(&self, config: &mut ClusterConfig) -> Result<(), ConfigError> {
+        let numbers = &mut config.election;
+        let fields =
+            [&mut numbers.raft_heartbeat_ms, &mut numbers.raft_election_min_ms, &mut numbers.raft_election_max_ms];
+        for (field, (name, key)) in fields.into_iter().zip(TIMINGS) {
+            if let Some(value) = self.value(name, whole(1..=MOST_MS))? {
+                *field = value;
+                config.origins.note(key, name);
+            }
+        }
+        let [heartbeat, shortest, longest] =
+            [numbers.raft_heartbeat_ms, numbers.raft_election_min_ms, numbers.raft_election_max_ms];
+        if heartbeat < shortest && shortest < longest {
+            return Ok(());
+        }
+        Err(ConfigError::Variable(format!(
+            "HEARTBEAT_MS {heartbeat}, ELECTION_MIN_MS {shortest} and ELECTION_MAX_MS {longest} do not fit one another: each must be less than \
+             the next, as in 100, 400 and 600; set all three"
+        )))
+    }
+
+    fn value<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
+        let text = self.0.get(name).map(|text| text.trim());
+        text.map(parse).transpose().map_err(|reason| wrong(name, &reason))
+    }
+}
+
+/// `NAME=text` of each variable, for logs and error messages.
+impl fmt::Display for Variables {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let texts: Vec<String> = self.0.iter().map(|(name, text)| format!("{name}={text}")).collect();
+        formatter.write_str(&texts.join(", "))
+    }
+}
+
+fn wrong(name: &str, reason: &str) -> ConfigError {
+    ConfigError::Variable(format!("{name}: {reason}"))
+}
+
+/// Parses the nodes in `PEERS_JSON`.
+fn nodes(text: &str) -> Result<Vec<ConfiguredNode>, String> {
+    let urls: BTreeMap<String, String> = serde_json::from_str(text).map_err(|error| {
+        format!("{error}; write it as in '{{\"2\":\"http://localhost:8002\"}}', in a shell with the single quotes")
+    })?;
+    // If the JSON lists a node twice, the map keeps only the last URL, and has fewer entries than the text has URLs.
+    if urls.len() < text.matches("://").count() {
+        return Err("a node stands in it twice: give each its own number".to_owned());
+    }
+    let node = |(id, url): (&String, &String)| {
+        let id: NodeId = id.parse()?;
+        let http = address(url).map_err(|reason| format!("node {id}: {reason}"))?;
+        Ok(ConfiguredNode { id, http, peer: None })
+    };
+    urls.iter().map(node).collect()
+}
+
+/// Parses a URL such as `http://localhost:8002` or `https://10.0.0.2:8001`.
+fn address(url: &str) -> Result<Address, String> {
+    let (scheme, address) = url.split_once("://").unwrap_or_default();
+    let is_tls = match scheme {
+        "http" => false,
+        "https" => true,
+        _ => return Err(format!("\"{url}\" is no address of a node: write it as in http://localhost:8002")),
+    };
+    let address: Address = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
+    // Replaces `localhost` by 127.0.0.1, so that the same address is recognised in both forms.
+    let address = address.fixed().map_or(address, Address::from);
+    match address.is_loopback() {
+        true if is_tls => Err(format!("on one machine nodes speak HTTP: write http://{address}")),
+        false if !is_tls => Err(format!(
+            "http://{address} counts as another machine's (this one is localhost), and between machines nodes speak TLS: list all nodes in \
+             config/cluster.toml, make a bundle for each with `cloud-node init --out secrets`, start each with its own (--secrets), and write \
+             https://{address}"
+        )),
+        _ => Ok(address),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONLY_NODE_2: &str = r#"{"2":"http://localhost:8002"}"#;
+
+    fn variables(texts: &[(&str, &str)]) -> Option<Variables> {
+        let texts: BTreeMap<_, _> = texts.iter().copied().collect();
+        Variables::new(|name| texts.get(name).map(|text| (*text).to_owned()))
+    }
+
+    /// Applies these variables for node 1 to the default configuration.
+    fn apply_for_node_1(texts: &[(&str, &str)]) -> Result<ClusterConfig, String> {
+        let mut config = ClusterConfig::default();
+        let variables = variables(&[&[(NODE_ID, "1")], texts].concat()).unwrap();
+        variables.log_level().and_then(|_| variables.apply(&mut config, None)).map_err(|error| error.to_string())?;
+        Ok(config)
+    }
+
+    fn nodes_of(texts: &[(&str, &str)]) -> String {
+        let nodes = apply_for_node_1(texts).unwrap().nodes;
+        nodes.iter().map(|node| format!("{}={}", node.id, node.http)).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn variables_are_ignored_without_a_node_id_and_empty_ones_count_as_unset() {
+        assert_eq!(variables(&[(PORT, "no port"), (PEERS_JSON, "{")]), None);
+        assert_eq!(variables(&[(NODE_ID, " "), (PORT, "no port")]), None);
+        let empty = apply_for_node_1(&[(PORT, ""), (PEERS_JSON, " "), ("HEARTBEAT_MS", "\n"), (LOG_LEVEL, "")]);
+        assert_eq!(empty.unwrap(), ClusterConfig::default());
+    }
+
+    #[test]
+    fn peers_json_replaces_the_configured_nodes_and_may_include_this_node() {
+        assert_eq!(nodes_of(&[(PORT, "8001"), (PEERS_JSON, ONLY_NODE_2)]), "1=127.0.0.1:8001 2=127.0.0.1:8002");
+        let all = r#"{"2":"http://[::1]:8002/","1":"http://localhost:8011"}"#;
+        assert_eq!(nodes_of(&[(PEERS_JSON, all)]), "1=127.0.0.1:8011 2=[::1]:8002");
+        assert_eq!(nodes_of(&[(PEERS_JSON, all), (PORT, "8001")]), "1=127.0.0.1:8001 2=[::1]:8002");
+        assert_eq!(nodes_of(&[(PEERS_JSON, "{}"), (PORT, "8001")]), "1=127.0.0.1:8001");
+        assert_eq!(nodes_of(&[(PORT, "8011")]), "1=127.0.0.1:8011 2=127.0.0.1:8002 3=127.0.0.1:8003");
+        let machines = r#"{"1":"https://node-1:8001","2":"https://10.0.0.2:8001"}"#;
+        assert_eq!(nodes_of(&[(PEERS_JSON, machines)]), "1=node-1:8001 2=10.0.0.2:8001");
+    }
+
+    #[test]
+    fn timing_variables_change_only_rafts_timings() {
+        let [heartbeat, shortest, longest] = TIMINGS.map(|(name, _)| name);
+        for [first, second, third] in [["100", "150", "300"], ["120", "900", "1600"]] {
+            let election =
+                apply_for_node_1(&[(heartbeat, first), (shortest, second), (longest, third)]).unwrap().election;
+            let numbers = [election.raft_heartbeat_ms, election.raft_election_min_ms, election.raft_election_max_ms];
+            assert_eq!(numbers.map(|number| number.to_string()), [first, second, third]);
+            assert_eq!(election.heartbeat_ms, 20, "the heartbeat of the bully strategy is unchanged");
+        }
+    }
+
+    #[test]
+    fn errors_name_the_variable_and_the_reason_and_give_an_example() {
+        for (texts, words) in [
+            (&[(NODE_ID, "worker-7")][..], &["NODE_ID: \"worker-7\" is not a node id", "from 1 to 65535"][..]),
+            (&[(PORT, "a\u{1b}b")], &["PORT: \"a b\" is not a whole number from 1"]),
+            (&[(PORT, "65000")], &["PORT=65000: ", "node port would be over 65535"]),
+            (&[(PORT, "8002")], &["PORT=8002: ", "address 127.0.0.1:8002 of node 2 is taken"]),
+            (&[(PEERS_JSON, ONLY_NODE_2)], &["PORT: it is missing", "PORT=8001"]),
+            // What a shell makes of the JSON if it stands without single quotes.
+            (&[(PEERS_JSON, "{2:http://localhost:8002}")], &["PEERS_JSON: key must be a string", "'{\"2\":\"http://"]),
+            (&[(PEERS_JSON, r#"{"2":"http://[::1]:1","2":"http://[::1]:2"}"#)], &["PEERS_JSON: ", "twice"]),
+            (&[(PEERS_JSON, r#"{"two":"http://[::1]:1"}"#)], &["PEERS_JSON: \"two\" is not a node id"]),
+            (&[(PEERS_JSON, r#"{"2":"localhost:8002"}"#)], &["PEERS_JSON: node 2: ", "http://localhost:8002"]),
+            (&[(PEERS_JSON, r#"{"2":"http://localhost"}"#)], &["PEERS_JSON: node 2: \"localhost\" is no address"]),
+            (&[(PEERS_JSON, r#"{"2":"https://localhost:1"}"#)], &["PEERS_JSON: node 2: ", "write http://127.0.0.1:1"]),
+            (
+                &[(PEERS_JSON, r#"{"2":"http://node-2:1"}"#)],
+                &["PEERS_JSON: node 2: ", "`cloud-node init --out secrets`"],
+            ),
+            (&[(PEERS_JSON, r#"{"2":"https://node-2:1"}"#), (PORT, "1")], &["PEERS_JSON: list node 1 too"]),
+            (&[("HEARTBEAT_MS", "soon")], &["HEARTBEAT_MS: \"soon\" is not a whole number"]),
+            (
+                &[("ELECTION_MAX_MS", "300")],
+                &["ELECTION_MIN_MS 1600 and ELECTION_MAX_MS 300 do not fit", "set all three"],
+            ),
+            (&[(LOG_LEVEL, "loud")], &["LOG_LEVEL: \"loud\" is no level: use error, warn"]),
+        ] {
+            let error = apply_for_node_1(texts).unwrap_err();
+            assert!(words.iter().all(|word| error.contains(word)) && !error.contains('\u{1b}'), "{texts:?}: {error}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Replaces `~` in paths that no shell has expanded: in files, in variables, and in `--data=~/cloud`.
+
+use std::any::TypeId;
+use std::ffi::OsStr;
+use std::path::PathBuf;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::{Arg, ArgMatches, Command, Parser};
+
+use super::version::with_build;
+
+/// The path with the home directory in place of a leading `~`.
+pub fn from_home(path: PathBuf) -> PathBuf {
+    // Earlier releases took `~` for the name of a directory. Data in such a directory is still found.
+    let below_home = path.strip_prefix("~").ok().filter(|_| !path.exists());
+    match (below_home, std::env::home_dir()) {
+        (Some(rest), Some(home)) => home.join(rest),
+        _ => path,
+    }
+}
+
+/// The arguments of this program, with the home directory in place of `~` in every path.
+pub fn parse_arguments<A: Parser>() -> A {
+    parse_as(A::command()).0
+}
+
+/// Like [`parse_arguments`], for a command that was changed after `A` had defined it. Also returns the matches, which say where each
+/// argument comes from.
+pub fn parse_as<A: Parser>(command: Command) -> (A, ArgMatches) {
+    let matches = with_build(with_home(command)).get_matches();
+    let arguments = A::from_arg_matches(&matches);
+    (arguments.unwrap_or_else(|error| error.format(&mut A::command()).exit()), matches)
+}
+
+/// Makes every path of the command line go through [`from_home`]. An empty environment variable counts as unset.
+pub fn with_home(command: Command) -> Command {
+    let is_path = |argument: &Arg| argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
+    let is_empty = |variable: &OsStr| std::env::var_os(variable).is_some_and(|value| value.is_empty());
+    let replaced = |argument: Arg| {
+        let argument = if argument.get_env().is_some_and(is_empty) { argument.env(None::<&str>) } else { argument };
+        match is_path(&argument) {
+            true => argument.value_parser(PathBufValueParser::new().map(from_home)),
+            false => argument,
+        }
+    };
+    command.mut_args(replaced).mut_subcommands(with_home)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn a_tilde_is_expanded_in_every_argument_that_is_a_path() {
+        #[derive(Parser)]
+        struct Arguments {
+            #[command(subcommand)]
+            command: Reset,
+        }
+        #[derive(clap::Subcommand)]
+        enum Reset {
+            Reset {
+                #[arg(long)]
+                data: Option<PathBuf>,
+                #[arg(long)]
+                name: String,
+            },
+        }
+        let line = ["program", "reset", "--data=~/no/such", "--name=~"];
+        let matches = with_home(Arguments::command()).get_matches_from(line);
+        let Reset::Reset { data, name } = Arguments::from_arg_matches(&matches).unwrap().command;
+        assert_eq!((data, name.as_str()), (Some(std::env::home_dir().unwrap().join("no/such")), "~"));
+    }
+
+    #[test]
+    fn a_tilde_is_expanded_only_as_the_first_directory() {
+        let home = std::env::home_dir().unwrap();
+        assert_eq!(from_home("~/no/such".into()), home.join("no/such"));
+        assert_eq!(from_home("~".into()), home.join(""));
+        for path in ["~bob/data", "data/~", "/~", "data"] {
+            assert_eq!(from_home(path.into()), PathBuf::from(path));
+        }
+    }
+}

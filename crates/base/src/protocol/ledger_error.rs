@@ -1,0 +1,212 @@
+//! Why the ledger refuses a command.
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use utoipa::ToSchema;
+
+use crate::id::RequestId;
+use crate::protocol::problem::{Problem, ProblemCode};
+use crate::protocol::user::SIGNED_WITHIN_MS;
+use crate::time::utc_date;
+use crate::units::format::{count, size};
+
+/// The most users with a right to one image.
+pub const MOST_RIGHTS: usize = 64;
+
+/// The most views that a user is ever granted of one image.
+pub const MOST_VIEWS: u64 = 1_000_000;
+
+/// What has become of a letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum LetterState {
+    /// It waits for an answer.
+    Open,
+    /// The owner has given views.
+    Approved {
+        /// How many.
+        views: u64,
+    },
+    /// Whoever it is for said no.
+    Refused,
+    /// Its writer took it back.
+    Withdrawn,
+    /// The offered picture was fetched, and may be fetched again.
+    Fetched,
+}
+
+/// Why the ledger did not do a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
+pub enum RefusedWhy {
+    #[error("{}", not_as_expected(*.mod_revision))]
+    NotAsExpected {
+        /// Revision of the key's last change, if the key is there.
+        mod_revision: Option<u64>,
+    },
+    #[error("the value is {value}, the result would be below the floor of {floor}")]
+    BelowFloor { value: i64, floor: i64 },
+    #[error("the value is not a whole number, written with digits only")]
+    NotANumber,
+    #[error("the sum does not fit 64 bits")]
+    Overflow,
+    #[error("this request id was used for another request: give each request an id of its own")]
+    IdReused,
+    #[error(
+        "the request was not signed within {} s of the cluster's date, {}: set this machine's clock and ask again",
+        SIGNED_WITHIN_MS / 1000,
+        utc_date(*.now_unix_ms)
+    )]
+    NotOfThisTime {
+        /// The cluster's date, in milliseconds since 1970.
+        now_unix_ms: u64,
+    },
+    #[error("it is signed with keys that were replaced: use the newest ones, wherever they were made")]
+    KeyReplaced,
+    #[error("whoever signed this is no user of this cluster: `client register NAME` makes one")]
+    UnknownCaller,
+    #[error("there is no such user, or they were expelled: `client users` shows who there is")]
+    NoSuchUser,
+    #[error("this user was expelled from the cluster")]
+    UserExpelled,
+    #[error("this name is taken, perhaps in other capital letters or by somebody who was expelled: take another one")]
+    NameTaken,
+    #[error("these keys are those of a user who has another name, or was expelled: make new ones")]
+    KeysTaken,
+    #[error(
+        "registration needs an invitation that was not used yet: whoever administers makes one with `client invite`"
+    )]
+    NotInvited,
+    #[error("too many invitations are open: wait until some are used or over")]
+    TooManyInvitations,
+    /// The caller has no right to this image, or there is no such image: a caller without a right does not learn which.
+    #[error("no right to open this image: `client request` asks its owner for views")]
+    NoRight,
+    /// The user whom the owner's command names has no right to this image.
+    #[error("that user has no right to this image")]
+    NotNamed,
+    #[error("all views of this image are spent: `client request` asks its owner for more")]
+    NoneLeft,
+    #[error("the owner has taken the right to open this image back")]
+    RightRevoked,
+    #[error("the right to open this image has expired: its owner may extend it, or lock the original anew")]
+    Expired,
+    #[error("only the owner of the image may do this")]
+    NotTheOwner,
+    #[error("an image has at most {MOST_RIGHTS} users with rights")]
+    TooManyRights,
+    #[error("1 to {MOST_VIEWS} views of an image can be granted to a user, all grants taken together")]
+    TooManyViews,
+    #[error(
+        "the rights and audit chains of this owner's images take as much room as one owner may have: images that expire make room"
+    )]
+    OwnerIsFull,
+    #[error("{}", not_so_many(*.left))]
+    NotSoMany {
+        /// Views that are left.
+        left: u64,
+    },
+    #[error("these views cannot be given back: the owner does not allow it, or the lease is over or another's")]
+    NotReturnable,
+    #[error("only who administers the cluster may do this")]
+    NotAnAdministrator,
+    /// There is no such letter, or it is neither from the caller nor for the caller.
+    #[error("there is no such request or offer, or it is over: `client inbox` shows yours")]
+    NoSuchLetter,
+    #[error("{}", answered(*.state))]
+    LetterAnswered { state: LetterState },
+    #[error("too many of your requests or offers wait for an answer there: withdraw some, or wait")]
+    TooManyLetters,
+    /// The writer of the letter asks for a picture of their own, or offers one to themselves.
+    #[error("this picture is your own: you may open it as often as you like")]
+    ToOneself,
+    #[error(
+        "the cluster keeps at most {} for each user: `client withdraw` makes room, also of offers that were fetched (`client inbox --all`), or offer this from your own machine with \
+         `client share --no-keep`",
+        size(*.most_bytes)
+    )]
+    TooMuchKept {
+        /// The limit.
+        most_bytes: u64,
+    },
+    /// There is no such link, or no such picture in it.
+    #[error("this link does not work any more: it has ended, or was taken back")]
+    NoSuchLink,
+    /// The request id is older than a view lasts.
+    #[error("this view is over: opening the picture again is another one")]
+    ViewOver,
+}
+
+impl RefusedWhy {
+    const fn code(self) -> ProblemCode {
+        match self {
+            RefusedWhy::IdReused => ProblemCode::BadRequest,
+            RefusedWhy::NotOfThisTime { .. }
+            | RefusedWhy::KeyReplaced
+            | RefusedWhy::UnknownCaller
+            | RefusedWhy::UserExpelled => ProblemCode::SignatureRefused,
+            RefusedWhy::NotInvited
+            | RefusedWhy::NoRight
+            | RefusedWhy::NoneLeft
+            | RefusedWhy::RightRevoked
+            | RefusedWhy::Expired
+            | RefusedWhy::NotTheOwner
+            | RefusedWhy::NotAnAdministrator => ProblemCode::Denied,
+            RefusedWhy::NoSuchUser | RefusedWhy::NotNamed | RefusedWhy::NoSuchLetter | RefusedWhy::NoSuchLink => {
+                ProblemCode::NotFound
+            }
+            RefusedWhy::ViewOver => ProblemCode::Forgotten,
+            RefusedWhy::NotAsExpected { .. }
+            | RefusedWhy::BelowFloor { .. }
+            | RefusedWhy::NotANumber
+            | RefusedWhy::Overflow
+            | RefusedWhy::NameTaken
+            | RefusedWhy::KeysTaken
+            | RefusedWhy::TooManyInvitations
+            | RefusedWhy::TooManyRights
+            | RefusedWhy::TooManyViews
+            | RefusedWhy::OwnerIsFull
+            | RefusedWhy::NotSoMany { .. }
+            | RefusedWhy::NotReturnable
+            | RefusedWhy::LetterAnswered { .. }
+            | RefusedWhy::TooManyLetters
+            | RefusedWhy::ToOneself => ProblemCode::Conflict,
+            RefusedWhy::TooMuchKept { .. } => ProblemCode::StorageFull,
+        }
+    }
+
+    /// The refusal of the request with this id.
+    pub fn problem(self, id: RequestId) -> Problem {
+        match self {
+            RefusedWhy::IdReused => Problem::reused_id(id),
+            why => Problem::new(why.code(), why.to_string()),
+        }
+    }
+}
+
+fn not_as_expected(mod_revision: Option<u64>) -> String {
+    match mod_revision {
+        None => "the key is not there".to_owned(),
+        Some(revision) => format!(
+            "the key is there, but not as expected: it was last changed in revision {revision}; read it, and decide anew"
+        ),
+    }
+}
+
+fn not_so_many(left: u64) -> String {
+    match left {
+        0 => "there are no views left".to_owned(),
+        1 => "only 1 view is left: ask for one".to_owned(),
+        left => format!("only {left} views are left: ask for 1 to {left}"),
+    }
+}
+
+/// The message for an attempt to answer a letter that already has an answer.
+fn answered(state: LetterState) -> String {
+    match state {
+        LetterState::Open => "it waits for an answer".to_owned(),
+        LetterState::Approved { views } => format!("it was approved before: {}", count(views, "view", "views")),
+        LetterState::Refused => "it was refused before: `client grant` gives views all the same".to_owned(),
+        LetterState::Withdrawn => "it was withdrawn before".to_owned(),
+        LetterState::Fetched => "it was fetched before".to_owned(),
+    }
+}

@@ -1,0 +1,93 @@
+//! Requests and answers over keep-alive HTTP connections. The size of every body is limited.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use image_cloud_base::protocol::problem::Problem;
+use reqwest::{Client, RequestBuilder, Response, StatusCode};
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, RootCertStore};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::error::{AttemptError, ClientError};
+use super::settings::ClientSettings;
+
+/// The largest JSON answer, in bytes.
+const JSON_LIMIT: u64 = 8 * 1024 * 1024;
+/// The largest refusal, in bytes.
+const PROBLEM_LIMIT: u64 = 64 * 1024;
+
+/// Creates the connection pool of all requests. The pool closes an idle connection after 30 s, because a node would close it after 75 s. It
+/// also limits their number.
+pub(crate) fn connections(settings: &ClientSettings) -> Result<Client, ClientError> {
+    let setup = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
+    Client::builder()
+        .tls_backend_preconfigured(tls(&settings.credentials.authorities).map_err(|error| setup(&error))?)
+        .http1_only()
+        .user_agent(concat!("image-cloud/", env!("CARGO_PKG_VERSION")))
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .tcp_nodelay(true)
+        .connect_timeout(settings.query_timeout)
+        .pool_idle_timeout(Duration::from_secs(30))
+        .pool_max_idle_per_host(128)
+        .build()
+        .map_err(|error| setup(&error))
+}
+
+/// TLS that trusts these certificate authorities and no others.
+fn tls(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, rustls::Error> {
+    let mut roots = RootCertStore::empty();
+    for authority in authorities {
+        roots.add(authority.clone())?;
+    }
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
+}
+
+/// Sends a request, and returns the response if its status is a success. If the caller drops this future, as a timeout does, the connection
+/// is closed.
+pub(crate) async fn send(request: RequestBuilder) -> Result<Response, AttemptError> {
+    let response = request.send().await.map_err(|error| AttemptError::from_transport(&error))?;
+    let status = response.status();
+    if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
+    }
+    let body = read_body(response, PROBLEM_LIMIT).await?;
+    match Problem::read(&body, status.as_u16()) {
+        Ok(problem) => Err(AttemptError::Refused(Box::new(problem))),
+        Err(_) => Err(AttemptError::Status(status.as_u16())),
+    }
+}
+
+/// Sends a request, and reads the answer as JSON.
+pub(crate) async fn send_for_json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, AttemptError> {
+    json(send(request).await?).await
+}
+
+pub(super) fn to_json(body: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, ClientError> {
+    serde_json::to_vec(body).map_err(|error| ClientError::Setup(error.to_string()))
+}
+
+/// Reads an answer as JSON.
+pub(crate) async fn json<T: DeserializeOwned>(answer: Response) -> Result<T, AttemptError> {
+    let body = read_body(answer, JSON_LIMIT).await?;
+    serde_json::from_slice(&body).map_err(|error| AttemptError::BadAnswer(error.to_string()))
+}
+
+/// Reads a body into one buffer of its announced size.
+pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Bytes, AttemptError> {
+    let announced = response.content_length();
+    let refuse_over_limit =
+        |have| if have > limit { Err(AttemptError::AnswerTooLarge { have, limit }) } else { Ok(()) };
+    refuse_over_limit(announced.unwrap_or_default())?;
+    let mut body = BytesMut::with_capacity(announced.unwrap_or_default() as usize);
+    while let Some(chunk) = response.chunk().await.map_err(|error| AttemptError::from_transport(&error))? {
+        refuse_over_limit(body.len() as u64 + chunk.len() as u64)?;
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body.freeze())
+}

@@ -1,0 +1,394 @@
+//! Calls that each node answers for itself: status, events, and commands that simulate failures of the node or its links.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::event::Event;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::state_sync::FailCommand;
+use image_cloud_base::protocol::status::{Leadership, NodeStatus};
+use reqwest::{Method, RequestBuilder};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::cluster::Cluster;
+use super::error::{AttemptError, ClientError};
+use super::http;
+use super::node_state::KnownNode;
+use super::settings::{ClientSettings, NodeAddress};
+
+/// The answer of one address to a status query.
+#[derive(Clone, Debug)]
+pub struct NodeReport {
+    /// The node's URL.
+    pub address: String,
+    /// The node's id, if it is configured or has been learned.
+    pub node: Option<NodeId>,
+    /// The node's status, or one line that says why there is none.
+    pub result: Result<NodeStatus, String>,
+}
+
+/// The node that a simulated failure hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailTarget {
+    Node(NodeId),
+    /// The node that is the confirmed coordinator when the command is sent.
+    Coordinator,
+}
+
+impl FromStr for FailTarget {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "coordinator" | "leader" => Ok(FailTarget::Coordinator),
+            _ => text.parse().map(FailTarget::Node).map_err(|error: String| format!("{error}, or \"coordinator\"")),
+        }
+    }
+}
+
+impl fmt::Display for FailTarget {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FailTarget::Node(node) => write!(formatter, "node {node}"),
+            FailTarget::Coordinator => formatter.write_str("the coordinator"),
+        }
+    }
+}
+
+/// Returns the coordinator of the highest term that any node names. Returns none if this coordinator itself reports that it has lost its
+/// majority: nodes that still hear it cannot know that.
+pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<Leadership> {
+    let named = statuses.iter().filter_map(|status| status.coordinator).max()?;
+    let denies = |status: &&NodeStatus| status.node == named.node && status.without_quorum_ms.is_some();
+    (!statuses.iter().any(denies)).then_some(named)
+}
+
+impl Cluster {
+    /// Asks the nodes of the settings concurrently for their status, then further nodes that these name. The reports are in this order.
+    pub async fn status(&self) -> Vec<NodeReport> {
+        let mut reports = self.status_of_configured().await;
+        let mut others = BTreeMap::new();
+        // A node that does not answer at its configured address is asked again at the address that the others name: it may have moved.
+        let answered: BTreeSet<NodeId> =
+            reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
+        for report in &reports {
+            // All nodes of a cluster use the same scheme.
+            let scheme = report.address.split("://").next().unwrap_or("http");
+            let peers = report.result.as_ref().map_or(&[][..], |status| &status.peers);
+            for peer in peers.iter().filter(|peer| !answered.contains(&peer.node)) {
+                if let Some(address) = &peer.address {
+                    others.entry(peer.node).or_insert_with(|| format!("{scheme}://{address}"));
+                }
+            }
+        }
+        // Other nodes may know which node an unresponsive address belongs to.
+        for report in reports.iter_mut().filter(|report| report.node.is_none()) {
+            report.node = others.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
+            let known = self.shared.nodes.iter().find(|known| known.url == report.address);
+            if let (Some(known), Some(node)) = (known, report.node) {
+                known.learn_id(node);
+            }
+        }
+        let ask = async |(node, address): (NodeId, String)| {
+            let result = self.get::<NodeStatus>(&address, route::STATUS).await.map_err(|error| error.to_string());
+            NodeReport { address, node: Some(node), result }
+        };
+        let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
+        let others = others.into_iter().filter(|(_, address)| !tried.contains(address));
+        let found = join_all(others.map(ask)).await;
+        // If a node does not answer at its configured address, only the report for the address that the others name is kept, even if the
+        // node is silent there too.
+        let is_elsewhere = |report: &NodeReport| {
+            report.result.is_err() && report.node.is_some() && found.iter().any(|other| other.node == report.node)
+        };
+        reports.retain(|report| !is_elsewhere(report));
+        for report in found {
+            if let (Some(node), Ok(_)) = (report.node, &report.result) {
+                self.shared.moved.lock().insert(node, report.address.clone());
+            }
+            reports.push(report);
+        }
+        reports
+    }
+
+    async fn status_of_configured(&self) -> Vec<NodeReport> {
+        let ask = async |node: &KnownNode| {
+            let result = self.get::<NodeStatus>(&node.url, route::STATUS).await;
+            if let Ok(status) = &result {
+                node.learn_id(status.node);
+            }
+            NodeReport { address: node.url.clone(), node: node.id(), result: result.map_err(|error| error.to_string()) }
+        };
+        join_all(self.shared.nodes.iter().map(|node| ask(node))).await
+    }
+
+    /// Returns as soon as any node has answered, even with a refusal.
+    ///
+    /// # Errors
+    /// [`ClientError::NobodyAnswers`] if none does.
+    pub async fn anyone_answers(&self) -> Result<(), ClientError> {
+        let mut asking: FuturesUnordered<_> =
+            self.shared.nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
+        while let Some(result) = asking.next().await {
+            if matches!(result, Ok(_) | Err(AttemptError::Refused(_))) {
+                return Ok(());
+            }
+        }
+        Err(self.nobody_answers())
+    }
+
+    /// Asks a node's health check whether the node takes image jobs.
+    ///
+    /// # Errors
+    /// No such node, no answer, or why it is not ready.
+    pub async fn ready(&self, node: NodeId) -> Result<(), ClientError> {
+        self.health(node, route::READYZ).await
+    }
+
+    /// Asks whether a node also takes reads, writes and views. Nodes of the first releases answer only for image jobs.
+    ///
+    /// # Errors
+    /// As [`ready`](Cluster::ready).
+    pub async fn ready_for_store(&self, node: NodeId) -> Result<(), ClientError> {
+        self.health(node, route::READYZ_FOR_STORE).await
+    }
+
+    async fn health(&self, node: NodeId, check: &str) -> Result<(), ClientError> {
+        let address = self.url_of(node).await?;
+        let request = self.unsigned(Method::GET, &format!("{address}{check}"));
+        let answer = self.within_query_timeout(http::send(request)).await;
+        answer.map(|_| ()).map_err(|source| ClientError::Exchange { address, source })
+    }
+
+    /// Returns the id of the target node.
+    ///
+    /// # Errors
+    /// There is no coordinator.
+    pub async fn node_of(&self, target: FailTarget) -> Result<NodeId, ClientError> {
+        match target {
+            FailTarget::Node(node) => Ok(node),
+            FailTarget::Coordinator => Ok(self.coordinator().await?.node),
+        }
+    }
+
+    /// Returns a client with the same settings that asks only this node.
+    ///
+    /// # Errors
+    /// No such node, or no node answers.
+    pub async fn only(&self, node: NodeId) -> Result<Cluster, ClientError> {
+        let answers = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
+        let url = match self.at(node, answers).await {
+            Ok(url) => url,
+            Err(_) => self.url_of(node).await?,
+        };
+        let nodes = vec![NodeAddress { node: Some(node), url }];
+        Cluster::new(ClientSettings { nodes, ..self.shared.settings.as_ref().clone() })
+    }
+
+    /// Simulates a failure of a node for `duration`, and returns the node's id.
+    ///
+    /// # Errors
+    /// No such node, no coordinator, no answer, or a refusal.
+    pub async fn fail(&self, target: FailTarget, duration: Duration) -> Result<NodeId, ClientError> {
+        let node = self.node_of(target).await?;
+        let command = FailCommand { duration_ms: duration.as_millis() as u64 };
+        self.command(node, route::FAIL, &command).await?;
+        Ok(node)
+    }
+
+    /// Replaces the faults of a node's links; an empty list heals them.
+    ///
+    /// # Errors
+    /// No such node, no answer, or a refusal.
+    pub async fn set_faults(&self, node: NodeId, faults: &[LinkFault]) -> Result<(), ClientError> {
+        self.command(node, route::FAULTS, faults).await
+    }
+
+    /// Posts a command to one node.
+    async fn command<T: Serialize + ?Sized>(&self, node: NodeId, route: &str, command: &T) -> Result<(), ClientError> {
+        let body = http::to_json(command)?;
+        let post = |url: String| {
+            let request = self.unsigned(Method::POST, &format!("{url}{route}"));
+            let request = request.header("content-type", "application/json").body(body.clone());
+            self.within_query_timeout(http::send(request))
+        };
+        self.at(node, post).await.map(drop)
+    }
+
+    /// Calls a node at its last known address. If no connection can be made, asks the other nodes where it is now, and calls it there.
+    pub(super) async fn at<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, AttemptError>>,
+    {
+        let mut address = self.url_of(node).await?;
+        let mut answer = call(address.clone()).await;
+        if matches!(answer, Err(AttemptError::Connection(_))) {
+            self.status().await;
+            let now_at = self.url_of(node).await?;
+            if now_at != address {
+                answer = call(now_at.clone()).await;
+                address = now_at;
+            }
+        }
+        answer.map_err(|source| ClientError::Exchange { address, source })
+    }
+
+    /// Returns the events of one node from number `since` on, oldest first. Returns at most 1,024 events: for more, ask again from the last
+    /// number + 1.
+    ///
+    /// # Errors
+    /// No such node, no answer, or a refusal.
+    pub async fn events(&self, node: NodeId, since: u64) -> Result<Vec<Event>, ClientError> {
+        self.at(node, |url| async move { self.events_at(&url, since).await }).await
+    }
+
+    /// The confirmed coordinator of the highest term that any node knows.
+    ///
+    /// # Errors
+    /// No node answers, or none knows a coordinator.
+    pub async fn coordinator(&self) -> Result<Leadership, ClientError> {
+        let reports = self.status().await;
+        if reports.iter().all(|report| report.result.is_err()) {
+            return Err(self.nobody_answers());
+        }
+        let statuses: Vec<&NodeStatus> = reports.iter().filter_map(|report| report.result.as_ref().ok()).collect();
+        confirmed_coordinator(&statuses).ok_or(ClientError::NoCoordinator)
+    }
+
+    /// Returns the coordinator of the highest term that the nodes of the settings name. Asks no other nodes, and does not check whether the
+    /// coordinator still has a majority.
+    pub async fn coordinator_by_their_word(&self) -> Option<Leadership> {
+        let reports = self.status_of_configured().await;
+        reports.iter().filter_map(|report| report.result.as_ref().ok()?.coordinator).max()
+    }
+
+    /// The elections that the cluster remembers, the oldest first.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn elections(&self) -> Result<Vec<ElectionResult>, ClientError> {
+        let mut latest: Option<Vec<ElectionResult>> = None;
+        for node in &self.shared.nodes {
+            if let Ok(known) = self.get_known::<ElectionResult>(&node.url, route::ELECTIONS).await {
+                let last = |list: &[ElectionResult]| list.last().map(|result| result.coordinator.term);
+                if latest.as_ref().is_none_or(|latest| last(latest) < last(&known)) {
+                    latest = Some(known);
+                }
+            }
+        }
+        latest.ok_or_else(|| self.nobody_answers())
+    }
+
+    /// Like [`events`](Self::events), for the node at `address`.
+    ///
+    /// # Errors
+    /// No answer, or a refusal.
+    pub async fn events_at(&self, address: &str, since: u64) -> Result<Vec<Event>, AttemptError> {
+        self.get_known(address, &format!("{}?since={since}", route::EVENTS)).await
+    }
+
+    /// Reads a list, and skips items that this release cannot parse: a node of a later release may send new kinds.
+    async fn get_known<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<Vec<T>, AttemptError> {
+        let items: Vec<serde_json::Value> = self.get(address, path).await?;
+        Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
+    }
+
+    /// Returns the reason why no node answered a query: the [refusal](Self::refusal) if there is one, else the answer of a node that is not
+    /// active, else the error that names all addresses.
+    pub fn nobody_answers(&self) -> ClientError {
+        let is_not_active = |(_, error): &(String, AttemptError)| error.refusal() == Some(ProblemCode::NotActive);
+        let not_active = || {
+            Some(self.failures().find(is_not_active)?)
+                .map(|(address, source)| ClientError::Exchange { address, source })
+        };
+        let silence = || self.silence(self.failures().next().map(|(_, error)| error).as_ref());
+        self.refusal().or_else(not_active).unwrap_or_else(silence)
+    }
+
+    /// Looks at the last error of each node, and returns the first one that a retry would not change. Its node runs, but does not serve
+    /// this caller.
+    pub fn refusal(&self) -> Option<ClientError> {
+        let is_final = |error: &AttemptError| match error {
+            AttemptError::Refused(problem) => !problem.code.is_worth_a_retry(),
+            error => error.says_why(),
+        };
+        let (address, source) = self.failures().find(|(_, error)| is_final(error))?;
+        Some(ClientError::Exchange { address, source })
+    }
+
+    /// The nodes that did not answer their last query, and why.
+    fn failures(&self) -> impl Iterator<Item = (String, AttemptError)> {
+        self.shared.nodes.iter().filter_map(|node| {
+            let failure = node.failure.lock().clone()?;
+            Some((node.url.clone(), failure))
+        })
+    }
+
+    /// The error that names all addresses, and why one of them did not answer.
+    pub(super) fn silence(&self, why: Option<&AttemptError>) -> ClientError {
+        let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
+        let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_here) {
+            true => "`cloud-node up` starts those of this directory; --nodes or CLOUD_NODES names others",
+            false => "do they run, and can this machine reach them? If one has a new address, name it with --nodes",
+        };
+        let why = why.map_or_else(|| "no connection".to_owned(), ToString::to_string);
+        ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }
+    }
+
+    /// Returns the URL of a node. If it is not known yet, asks all nodes for their ids.
+    pub(super) async fn url_of(&self, node: NodeId) -> Result<String, ClientError> {
+        let find = || {
+            let moved = self.shared.moved.lock().get(&node).cloned();
+            moved.or_else(|| {
+                self.shared.nodes.iter().find(|known| known.id() == Some(node)).map(|known| known.url.clone())
+            })
+        };
+        if let Some(url) = find() {
+            return Ok(url);
+        }
+        let reports = self.status().await;
+        if let Some(url) = find() {
+            return Ok(url);
+        }
+        if reports.iter().all(|report| report.result.is_err()) {
+            return Err(self.nobody_answers());
+        }
+        let mut known: Vec<NodeId> = self.shared.nodes.iter().filter_map(|known| known.id()).collect();
+        known.sort();
+        let known = known.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+        Err(ClientError::UnknownNode { node, known })
+    }
+
+    /// Builds a request without a user's signature. It carries the client's own credentials instead.
+    pub(super) fn unsigned(&self, method: Method, url: &str) -> RequestBuilder {
+        self.shared.settings.credentials.show(url, self.shared.connections.request(method, url))
+    }
+
+    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, AttemptError> {
+        let request = self.unsigned(Method::GET, &format!("{url}{route}"));
+        let answer = self.within_query_timeout(http::send_for_json(request)).await;
+        if let Some(node) = self.shared.nodes.iter().find(|node| node.url == url) {
+            *node.failure.lock() = answer.as_ref().err().cloned();
+        }
+        answer
+    }
+
+    pub(super) async fn within_query_timeout<T>(
+        &self,
+        exchange: impl Future<Output = Result<T, AttemptError>>,
+    ) -> Result<T, AttemptError> {
+        let limit = self.shared.settings.query_timeout;
+        timeout(limit, exchange).await.unwrap_or(Err(AttemptError::Timeout(limit)))
+    }
+}

@@ -1,0 +1,270 @@
+//! The settings of a client: node addresses, credentials, timeouts and limits.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use image_cloud_base::config::secrets::{
+    ADMIN_TOKEN_FILE, AUTHORITY_FILE, AdminToken, NodeSecrets, SecretsError, cluster_of_authority, read_certificates,
+};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::job::route::CLUSTER;
+use image_cloud_image::Limits;
+use reqwest::{RequestBuilder, Url};
+use rustls::pki_types::CertificateDer;
+
+use super::error::ClientError;
+
+/// The address of a node, and the node's id if it is known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeAddress {
+    /// The node's id. If it is not known, the client learns it from the node's first answer.
+    pub node: Option<NodeId>,
+    /// `http://HOST:PORT` or `https://HOST:PORT`, without a path.
+    pub url: String,
+}
+
+/// The port of a node whose address names none.
+const PORT: u16 = 8001;
+
+impl FromStr for NodeAddress {
+    type Err = ClientError;
+
+    /// Takes `http://HOST:PORT` and `https://HOST:PORT`, and without a scheme also `HOST:PORT`, `HOST` (for port 8001) and `PORT` (for a
+    /// port of this machine). The missing scheme is http for this machine, and https for any other.
+    fn from_str(text: &str) -> Result<Self, ClientError> {
+        let text = text.trim();
+        let wrong = |reason: String| ClientError::BadAddress { address: text.to_owned(), reason };
+        let names_scheme = text.contains("://");
+        let full = if names_scheme { text.to_owned() } else { format!("http://{}", with_host_and_port(text)) };
+        let mut url = Url::parse(&full).map_err(|error| wrong(error.to_string()))?;
+        if !["http", "https"].contains(&url.scheme()) {
+            return Err(wrong(format!("nodes speak http and https, not {}", url.scheme())));
+        }
+        if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
+            return Err(wrong("only host and port are expected".into()));
+        }
+        if !names_scheme && !is_loopback(&url) {
+            url = Url::parse(&full.replacen("http", "https", 1)).map_err(|error| wrong(error.to_string()))?;
+        }
+        Ok(NodeAddress { node: None, url: url.as_str().trim_end_matches('/').to_owned() })
+    }
+}
+
+impl NodeAddress {
+    /// The nodes of a configuration.
+    pub fn configured(config: &ClusterConfig) -> Vec<NodeAddress> {
+        let address = |node: &ConfiguredNode| NodeAddress { node: Some(node.id), url: config.url(node) };
+        config.nodes.iter().map(address).collect()
+    }
+
+    /// Whether the node is on this machine.
+    pub(super) fn is_here(&self) -> bool {
+        Url::parse(&self.url).is_ok_and(|url| is_loopback(&url))
+    }
+}
+
+/// Adds the host or port that an address without a scheme leaves out.
+fn with_host_and_port(text: &str) -> String {
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return format!("127.0.0.1:{text}");
+    }
+    if text.parse::<Ipv6Addr>().is_ok() {
+        return format!("[{text}]:{PORT}");
+    }
+    let behind_address = text.rsplit(']').next().unwrap_or(text);
+    if behind_address.contains(':') { text.to_owned() } else { format!("{text}:{PORT}") }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    match url.host_str() {
+        Some("localhost") => true,
+        Some(host) => host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback()),
+        None => false,
+    }
+}
+
+/// The settings of a client. Start from [`ClientSettings::new`] and change what you need.
+#[derive(Clone, Debug)]
+pub struct ClientSettings {
+    /// All nodes of the cluster.
+    pub nodes: Vec<NodeAddress>,
+    /// How long one logical request may take, all attempts included.
+    pub request_deadline: Duration,
+    /// The shortest time limit of one attempt of an image job. The limit is twice the moving 99th percentile of past attempts if that is
+    /// longer.
+    pub attempt_timeout: Duration,
+    /// How long to wait for the coordinator's placement. A node that takes longer to answer an announcement counts as late.
+    pub announce_timeout: Duration,
+    /// How long an announcement may hang before its connection is dropped and the node counts as silent.
+    pub announce_hang: Duration,
+    /// How often a silent node is tried again while there are requests to announce.
+    pub probe_interval: Duration,
+    /// The longest back-off after the first failure. It doubles with each further one. The client waits for a random part of it, half on
+    /// average.
+    pub back_off_base: Duration,
+    /// The longest back-off that the client chooses by itself. A node may ask for more.
+    pub back_off_cap: Duration,
+    /// The most uploads that run concurrently. Further ones wait.
+    pub upload_limit: usize,
+    /// The largest finished image that is accepted, in bytes.
+    pub answer_limit: u64,
+    /// How long status, events and commands may take.
+    pub query_timeout: Duration,
+    /// The seed of the random generator, which varies back-offs and breaks ties between nodes.
+    pub seed: u64,
+    pub credentials: ClientCredentials,
+    /// Called with the reason when a request has to wait for the cluster: once per client, and for a [`Watch`](super::Watch) once per
+    /// interruption.
+    pub on_wait: fn(&str),
+}
+
+/// What a client shows to nodes, and which certificate authorities it trusts.
+#[derive(Clone, Debug, Default)]
+pub struct ClientCredentials {
+    /// The certificate authorities that may have signed the certificate of a node.
+    pub authorities: Vec<CertificateDer<'static>>,
+    /// The admin token. Requests without a user's signature carry it, but only where it stays secret: over TLS and on loopback.
+    pub token: Option<AdminToken>,
+    /// The name of the expected cluster, from the certificate of its authority. Nodes of other clusters refuse the requests. None accepts
+    /// any cluster.
+    pub cluster: Option<String>,
+}
+
+impl ClientCredentials {
+    /// Reads the credentials from files. Files that the caller names must exist. Those of the configuration are used if they exist.
+    ///
+    /// # Errors
+    /// A file cannot be read, or does not hold what it should.
+    pub fn found(config: &ClusterConfig, token: Option<&Path>, ca: Option<&Path>) -> Result<Self, SecretsError> {
+        let configured = |name| Some(config.secrets_directory().join(name)).filter(|path: &PathBuf| path.exists());
+        let token = token.map(Path::to_owned).or_else(|| configured(ADMIN_TOKEN_FILE));
+        let beside = || token.as_ref().map(|token| token.with_file_name(AUTHORITY_FILE)).filter(|path| path.exists());
+        let authority = ca.map(Path::to_owned).or_else(beside).or_else(|| configured(AUTHORITY_FILE));
+        let authorities = authority.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+        Ok(ClientCredentials {
+            cluster: authorities.first().and_then(cluster_of_authority),
+            authorities,
+            token: token.as_deref().map(AdminToken::read).transpose()?,
+        })
+    }
+
+    /// Adds the admin token, where it stays secret, and the name of the expected cluster to a request without a user's signature.
+    pub(crate) fn show(&self, url: &str, request: RequestBuilder) -> RequestBuilder {
+        let request = match &self.cluster {
+            Some(cluster) => request.header(CLUSTER, cluster),
+            None => request,
+        };
+        match self.token_for(url) {
+            Some(token) => request.bearer_auth(token.secret()),
+            None => request,
+        }
+    }
+
+    /// Whether the client has a token that it does not send to this node, because it would travel unencrypted.
+    pub fn withholds_token(&self, node: &NodeAddress) -> bool {
+        self.token.is_some() && self.token_for(&node.url).is_none()
+    }
+
+    /// Returns the token for this address, or none if it would travel there unencrypted.
+    fn token_for(&self, url: &str) -> Option<&AdminToken> {
+        let token = self.token.as_ref()?;
+        let url = Url::parse(url).ok()?;
+        (is_loopback(&url) || url.scheme() == "https").then_some(token)
+    }
+}
+
+impl ClientSettings {
+    /// The default settings for these nodes.
+    pub fn new(nodes: Vec<NodeAddress>, seed: u64) -> Self {
+        ClientSettings {
+            nodes,
+            request_deadline: Duration::from_secs(30),
+            attempt_timeout: Duration::from_secs(1),
+            announce_timeout: Duration::from_millis(100),
+            announce_hang: Duration::from_millis(500),
+            probe_interval: Duration::from_millis(200),
+            back_off_base: Duration::from_millis(20),
+            back_off_cap: Duration::from_millis(500),
+            upload_limit: 256,
+            answer_limit: Limits::default().file_bytes(),
+            query_timeout: Duration::from_secs(1),
+            seed,
+            credentials: ClientCredentials::default(),
+            on_wait: |_| {},
+        }
+    }
+
+    /// Settings for a client that runs beside the nodes of a configuration and has their secrets. The client knows all these nodes, and may
+    /// administer the cluster.
+    pub fn beside(config: &ClusterConfig, secrets: &NodeSecrets, seed: u64) -> Self {
+        let credentials = ClientCredentials {
+            authorities: vec![secrets.credentials.authority.clone()],
+            token: Some(secrets.admin_token.clone()),
+            cluster: Some(secrets.credentials.cluster.clone()),
+        };
+        ClientSettings { credentials, ..ClientSettings::new(NodeAddress::configured(config), seed) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_taken_with_and_without_the_scheme() {
+        for text in ["127.0.0.1:8001", "http://127.0.0.1:8001", "http://127.0.0.1:8001/", " 127.0.0.1:8001 "] {
+            assert_eq!(text.parse::<NodeAddress>().unwrap().url, "http://127.0.0.1:8001", "{text}");
+        }
+        assert_eq!("https://10.0.0.1:8001/".parse::<NodeAddress>().unwrap().url, "https://10.0.0.1:8001");
+        assert_eq!("http://10.0.0.1:8001".parse::<NodeAddress>().unwrap().url, "http://10.0.0.1:8001");
+    }
+
+    #[test]
+    fn missing_parts_of_an_address_get_defaults() {
+        for (text, url) in [
+            ("localhost:8002", "http://localhost:8002"),
+            ("localhost", "http://localhost:8001"),
+            ("8002", "http://127.0.0.1:8002"),
+            ("127.0.0.1", "http://127.0.0.1:8001"),
+            ("::1", "http://[::1]:8001"),
+            ("[::1]", "http://[::1]:8001"),
+            ("[::1]:8002", "http://[::1]:8002"),
+            ("10.0.0.1:8002", "https://10.0.0.1:8002"),
+            ("10.0.0.1", "https://10.0.0.1:8001"),
+            ("fd00::1", "https://[fd00::1]:8001"),
+            ("cloud.example", "https://cloud.example:8001"),
+        ] {
+            assert_eq!(text.parse::<NodeAddress>().unwrap().url, url, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_token_leaves_this_machine_only_over_tls() {
+        let token = Some(AdminToken::fresh().unwrap());
+        let credentials = ClientCredentials { token, ..ClientCredentials::default() };
+        for (url, shown) in [
+            ("http://127.0.0.1:8001", true),
+            ("http://[::1]:8001", true),
+            ("http://localhost:8001", true),
+            ("https://10.0.0.1:8001", true),
+            ("http://10.0.0.1:8001", false),
+            ("http://localhost.evil.example:8001", false),
+            ("http://127.0.0.1.evil.example:8001", false),
+        ] {
+            assert_eq!(credentials.token_for(url).is_some(), shown, "{url}");
+        }
+        assert!(ClientCredentials::default().token_for("https://10.0.0.1:8001").is_none());
+    }
+
+    #[test]
+    fn an_invalid_address_is_quoted_in_the_error() {
+        for text in ["", "ftp://127.0.0.1:8001", "127.0.0.1:8001/status", "127.0.0.1:99999", "99999", "http://a:1?x=1"]
+        {
+            let error = text.parse::<NodeAddress>().unwrap_err().to_string();
+            assert!(error.contains(&format!("\"{text}\"")), "{error}");
+        }
+    }
+}

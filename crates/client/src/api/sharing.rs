@@ -1,0 +1,256 @@
+//! Calls about users and rights. They go to the leader. Users sign their requests; those of administrators carry the admin token instead.
+
+use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
+use image_cloud_base::protocol::job::route::REQUEST_ID;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::sharing::{
+    ClusterIdentity, HeaderAnswer, HeaderRequest, Images, Invitation, InvitationRequest, Look, LookRequest, OwnedImage,
+    Registration, RightsAnswer, RightsRequest, Rotation, UserChanged, Users, route,
+};
+use image_cloud_base::protocol::user::{BodyHash, User, UserKeys};
+use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::{Method, RequestBuilder};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::cluster::Cluster;
+use super::error::ClientError;
+use super::http::{self, to_json};
+use super::signer::Signer;
+
+impl Cluster {
+    /// Returns the identity of the cluster, which a client needs before it can sign anything.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn identity(&self) -> Result<ClusterIdentity, ClientError> {
+        let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{}", route::IDENTITY));
+        self.at_leader(build, http::json).await
+    }
+
+    /// All users, in the order of their ids.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn users(&self, signer: Option<&Signer>, id: RequestId) -> Result<Vec<User>, ClientError> {
+        let mut users: Vec<User> = Vec::new();
+        loop {
+            let after = users.last().map_or(String::new(), |last| format!("?after={}", last.id));
+            let page = self.users_page(signer, id, &after).await?;
+            let is_last = !page.more || page.users.is_empty();
+            users.extend(page.users);
+            if is_last {
+                return Ok(users);
+            }
+        }
+    }
+
+    /// The user of that name, or with that id.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn user(
+        &self,
+        signer: Option<&Signer>,
+        id: RequestId,
+        name_or_id: &str,
+    ) -> Result<Option<User>, ClientError> {
+        let query = match name_or_id.parse::<UserId>() {
+            Ok(user) => format!("?id={user}"),
+            Err(_) => format!("?name={}", utf8_percent_encode(name_or_id, NON_ALPHANUMERIC)),
+        };
+        match self.users_page(signer, id, &query).await {
+            Ok(found) => Ok(found.users.into_iter().next()),
+            Err(error) if error.refusal() == Some(ProblemCode::NotFound) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn users_page(&self, signer: Option<&Signer>, id: RequestId, query: &str) -> Result<Users, ClientError> {
+        let path = format!("{}{query}", route::USERS);
+        match signer {
+            Some(signer) => self.signed(signer, id, Method::GET, &path, Vec::new()).await,
+            None => {
+                let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{path}"));
+                self.at_leader(build, http::json).await
+            }
+        }
+    }
+
+    /// Registers the signer, whose keys are new, as a user.
+    ///
+    /// # Errors
+    /// [`ClientError`]; [`ProblemCode::Conflict`] if the name is taken.
+    pub async fn register(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        registration: &Registration,
+    ) -> Result<UserChanged, ClientError> {
+        self.post_signed(signer, id, route::USERS, registration).await
+    }
+
+    /// Replaces the signer's keys by `to`.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn rotate_keys(&self, signer: &Signer, id: RequestId, to: UserKeys) -> Result<UserChanged, ClientError> {
+        self.post_signed(signer, id, route::KEYS, &Rotation { to }).await
+    }
+
+    /// Creates an invitation that is valid for `for_ms` milliseconds, for anybody or for one name. Needs the admin token.
+    ///
+    /// # Errors
+    /// [`ClientError`]; [`ProblemCode::Conflict`] if the name is taken.
+    pub async fn invite(&self, id: RequestId, for_ms: u64, name: Option<&str>) -> Result<Invitation, ClientError> {
+        let body = to_json(&InvitationRequest { for_ms, name: name.map(str::to_owned) })?;
+        let build = |base: &str| {
+            let request = self.unsigned(Method::POST, &format!("{base}{}", route::INVITATIONS));
+            request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
+        };
+        self.at_leader(build, http::json).await
+    }
+
+    /// Expels a user from the cluster. Needs the admin token.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChanged, ClientError> {
+        let path = route::USER.replace("{user}", &user.to_string());
+        let build =
+            |base: &str| self.unsigned(Method::DELETE, &format!("{base}{path}")).header(REQUEST_ID, id.to_string());
+        self.at_leader(build, http::json).await
+    }
+
+    /// Lets a user whose keys are lost register the same name again, within a week. Needs the admin token.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChanged, ClientError> {
+        let path = route::USER.replace("{user}", &user.to_string());
+        let build =
+            |base: &str| self.unsigned(Method::POST, &format!("{base}{path}")).header(REQUEST_ID, id.to_string());
+        self.at_leader(build, http::json).await
+    }
+
+    /// Performs an action on the rights to an image, such as a view, a grant or a lease.
+    ///
+    /// # Errors
+    /// [`ClientError`]; [`ProblemCode::Denied`] without the right to it.
+    pub async fn act(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        request: &RightsRequest,
+    ) -> Result<RightsAnswer, ClientError> {
+        self.post_signed(signer, id, route::RIGHTS, request).await
+    }
+
+    /// Like [`act`](Self::act), but also returns the nodes that were asked, in order. The last one answered; those before it named another
+    /// node, or failed. The entry of a node whose id is unknown is none.
+    pub async fn act_traced(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        request: &RightsRequest,
+    ) -> (Vec<Option<NodeId>>, Result<RightsAnswer, ClientError>) {
+        let asked = Mutex::new(Vec::new());
+        let body = match to_json(request) {
+            Ok(body) => body,
+            Err(error) => return (Vec::new(), Err(error)),
+        };
+        let trace = |base: &str| asked.lock().push(base.to_owned());
+        let result = self.signed_traced(signer, id, (Method::POST, route::RIGHTS), body, trace).await;
+        let asked = asked.into_inner();
+        let node = |url: &String| self.shared.nodes.iter().find(|node| node.url == *url).and_then(|node| node.id());
+        (asked.iter().map(node).collect(), result)
+    }
+
+    /// Reads the rights to an image without spending a view.
+    ///
+    /// # Errors
+    /// [`ClientError`]; [`ProblemCode::Denied`] without any right to it.
+    pub async fn look(&self, signer: &Signer, id: RequestId, request: &LookRequest) -> Result<Look, ClientError> {
+        self.post_signed(signer, id, route::LOOK, request).await
+    }
+
+    /// Returns those of the signer's own images that have a record in the ledger.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn images(&self, signer: &Signer, id: RequestId) -> Result<Vec<OwnedImage>, ClientError> {
+        let mut images: Vec<OwnedImage> = Vec::new();
+        loop {
+            let after = images.last().map(|last| last.image);
+            let after = after.map_or(String::new(), |after: ImageId| format!("?after={after}"));
+            let path = format!("{}{after}", route::IMAGES);
+            let page: Images = self.signed(signer, id, Method::GET, &path, Vec::new()).await?;
+            let is_last = !page.more || page.images.is_empty();
+            images.extend(page.images);
+            if is_last {
+                return Ok(images);
+            }
+        }
+    }
+
+    /// Asks a node for the header of an image that the client seals by itself.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn header(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        request: &HeaderRequest,
+    ) -> Result<HeaderAnswer, ClientError> {
+        self.post_signed(signer, id, route::HEADER, request).await
+    }
+
+    pub(super) async fn post_signed<T: DeserializeOwned>(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        self.signed(signer, id, Method::POST, path, to_json(body)?).await
+    }
+
+    /// Sends one signed request. All attempts have the same id, but each one is signed anew.
+    pub(super) async fn signed<T: DeserializeOwned>(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<T, ClientError> {
+        self.signed_traced(signer, id, (method, path), body, |_| {}).await
+    }
+
+    /// Like [`signed`](Self::signed), but also passes the address of each node that is asked to `trace`.
+    async fn signed_traced<T: DeserializeOwned>(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        (method, path): (Method, &str),
+        body: Vec<u8>,
+        trace: impl Fn(&str),
+    ) -> Result<T, ClientError> {
+        let hash = BodyHash::of(&body);
+        let build = |base: &str| -> RequestBuilder {
+            trace(base);
+            let request = self.shared.connections.request(method.clone(), format!("{base}{path}"));
+            let request = request
+                .header("authorization", signer.authorization(method.as_str(), path, hash, id))
+                .header(REQUEST_ID, id.to_string());
+            if body.is_empty() {
+                request
+            } else {
+                request.header("content-type", "application/json").body(body.clone())
+            }
+        };
+        self.at_leader(build, http::json).await
+    }
+}

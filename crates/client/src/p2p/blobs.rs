@@ -1,0 +1,106 @@
+//! Gets a picture that the cluster keeps, whether its owner is there or not.
+
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::error::PeerError;
+use super::offer::{Offered, Progress};
+use super::partial_download::Part;
+use crate::sharing::{Glimpse, Person, glimpse_begins};
+
+/// How long a node may send nothing.
+const SILENCE: Duration = Duration::from_secs(15);
+
+/// How often a file is begun anew or gone on with. Each time another node may answer.
+const ATTEMPTS: usize = 6;
+
+/// Why the cluster's copy did not come.
+pub enum NoCopy {
+    /// There is none, or no node can send it.
+    Why(String),
+    /// Another way would not help either.
+    Failed(PeerError),
+}
+
+impl From<PeerError> for NoCopy {
+    fn from(error: PeerError) -> Self {
+        NoCopy::Failed(error)
+    }
+}
+
+/// Fetches the copy that the cluster keeps, and opens its second lock. What a broken connection leaves is kept for the next call.
+pub async fn from_cluster(
+    person: &Person,
+    offered: &Offered,
+    place: &Path,
+    progress: &Progress<'_>,
+) -> Result<PathBuf, NoCopy> {
+    let why = |why: &str| NoCopy::Why(why.to_owned());
+    let kept = offered.kept.as_ref().ok_or_else(|| why("there is none"))?;
+    let key = person.second_key(offered.image, kept);
+    let key = key.ok_or_else(|| why("it is for keys that are not on this machine"))?;
+    let mut failed = why("no node sends it");
+    for _ in 0..ATTEMPTS {
+        let mut part = Part::open(place, kept.file.hash, kept.file.bytes)?;
+        let fetched = rest(person, offered.number, &mut part, progress).await;
+        if let Err(NoCopy::Failed(error)) = fetched {
+            return Err(error.into());
+        }
+        if part.missing() > 0 {
+            let has_nothing = part.have() == 0;
+            if has_nothing {
+                part.delete();
+            }
+            match fetched {
+                // The nodes have been asked in turn, and none has it.
+                Err(error) if has_nothing => return Err(error),
+                Err(error) => failed = error,
+                Ok(()) => {}
+            }
+            continue;
+        }
+        let mut content = if part.is(kept.file.hash) { part.content()? } else { Vec::new() };
+        part.delete();
+        let picture_ends = usize::try_from(glimpse_begins(offered.bytes)).unwrap_or(usize::MAX).min(content.len());
+        let glimpse = Glimpse::open(&content.split_off(picture_ends), &key);
+        let Some(picture) = key.open(content) else {
+            failed = why("it is damaged");
+            continue;
+        };
+        let mut whole = Part::open(place, offered.hash, offered.bytes)?;
+        whole.restart()?;
+        whole.add(&picture)?;
+        if whole.is(offered.hash) {
+            // The picture is here, whether its preview can be kept or not.
+            let _ = glimpse.map(|glimpse| person.identity.keep_glimpse(offered.image, &glimpse));
+            return Ok(whole.finish(place)?);
+        }
+        whole.delete();
+        return Err(why("it is another file than was offered"));
+    }
+    Err(failed)
+}
+
+/// Fetches what is missing, as far as the connection lasts.
+async fn rest(person: &Person, number: u64, part: &mut Part, progress: &Progress<'_>) -> Result<(), NoCopy> {
+    if part.missing() == 0 {
+        return Ok(());
+    }
+    let answer = person.cluster.kept(person.signer(), number, part.have()).await;
+    let mut answer = answer.map_err(|error| NoCopy::Why(error.reason()))?;
+    if answer.content_length() != Some(part.missing()) {
+        return Err(NoCopy::Why("a node sends more or less than was offered".to_owned()));
+    }
+    let broken = |why: &dyn std::fmt::Display| NoCopy::Why(format!("the connection broke off: {why}"));
+    loop {
+        let piece = timeout(SILENCE, answer.chunk()).await.map_err(|_| broken(&"a node fell silent"))?;
+        let Some(piece) = piece.map_err(|error| broken(&error))? else { return Ok(()) };
+        part.add(&piece)?;
+        if progress(part.have()) == ControlFlow::Break(()) {
+            return Err(NoCopy::Failed(PeerError::Stopped { have: part.have() }));
+        }
+    }
+}

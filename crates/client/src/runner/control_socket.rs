@@ -1,0 +1,196 @@
+//! The socket of a data directory's runner. It takes one request per connection, and answers with lines of text and, at the end, whether
+//! all was done.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::fs::create_directory;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::time::now;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc::channel;
+
+use super::{Runner, Say};
+
+const SOCKET: &str = "runner.sock";
+const LOCK: &str = "runner.lock";
+
+/// The longest request or line of an answer, in bytes.
+const LONGEST: usize = 64 << 10;
+
+/// A request to a runner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Start these nodes, except those that run already.
+    Start(Vec<NodeId>),
+    /// Stop these, or all.
+    Stop(Option<Vec<NodeId>>),
+    /// Stop and start these, or all, one after the other.
+    Restart(Option<Vec<NodeId>>),
+    /// Kill this one, as a power cut would.
+    Kill(NodeId),
+    /// Report the state of each node.
+    Status,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Answer {
+    Line(String),
+    /// The end of the answer, and whether all was done.
+    Done(bool),
+}
+
+/// Makes this process the only runner of a directory, which takes requests until this value is dropped.
+pub struct Control {
+    directory: PathBuf,
+    listener: UnixListener,
+    _lock: File,
+}
+
+impl Control {
+    /// Takes the directory for this process. Returns none if another runner has it.
+    ///
+    /// # Errors
+    /// The system refuses.
+    pub fn open(directory: &Path) -> io::Result<Option<Control>> {
+        create_directory(directory)?;
+        let lock = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK))?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(fs::TryLockError::WouldBlock) => return Ok(None),
+            Err(fs::TryLockError::Error(error)) => return Err(error),
+        }
+        // A killed runner leaves its socket behind.
+        match fs::remove_file(directory.join(SOCKET)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let (_open, path) = short_path(directory)?;
+        Ok(Some(Control { directory: directory.to_owned(), listener: UnixListener::bind(path)?, _lock: lock }))
+    }
+
+    /// Carries out requests for ever.
+    pub async fn serve(&self, runner: Arc<Runner>) {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => drop(tokio::spawn(answer(stream, runner.clone()))),
+                Err(error) => {
+                    log::warn!("the runner cannot be asked: {error}");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Control {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(self.directory.join(SOCKET));
+    }
+}
+
+/// Returns a short path to the socket, through the open directory, because the real path may be too long for a socket address. The short
+/// path is valid only while the returned file is open.
+fn short_path(directory: &Path) -> io::Result<(File, PathBuf)> {
+    let open = File::open(directory)?;
+    let path = format!("/proc/self/fd/{}/{SOCKET}", open.as_raw_fd());
+    Ok((open, path.into()))
+}
+
+async fn answer(stream: UnixStream, runner: Arc<Runner>) -> io::Result<()> {
+    let (reader, mut writer) = stream.into_split();
+    let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
+    let (say, mut lines) = channel::<String>(64);
+    let working = async move {
+        let is_done = match serde_json::from_str(&line) {
+            Ok(request) => perform(&runner, &request, &say).await,
+            Err(error) => {
+                let _ = say
+                    .send(format!("this runner does not know what is asked ({error}): is it of another release?"))
+                    .await;
+                false
+            }
+        };
+        drop(say);
+        is_done
+    };
+    // The request is carried out to its end, even if its caller has gone. So write errors are ignored.
+    let telling = async {
+        while let Some(line) = lines.recv().await {
+            let _ = write(&mut writer, &Answer::Line(line)).await;
+        }
+        writer
+    };
+    let (is_done, mut writer) = tokio::join!(working, telling);
+    write(&mut writer, &Answer::Done(is_done)).await
+}
+
+async fn perform(runner: &Runner, request: &Request, say: &Say) -> bool {
+    match request {
+        Request::Start(nodes) => runner.start(nodes, say).await,
+        Request::Stop(nodes) => runner.stop(nodes.as_deref(), say).await,
+        Request::Restart(nodes) => runner.restart(nodes.as_deref(), say).await,
+        Request::Kill(node) => runner.kill(*node, say).await,
+        Request::Status => {
+            for (node, state) in runner.status() {
+                let _ = say.send(format!("node {node}  {state}")).await;
+            }
+            true
+        }
+    }
+}
+
+async fn write(writer: &mut (impl AsyncWriteExt + Unpin), answer: &Answer) -> io::Result<()> {
+    let mut line = serde_json::to_vec(answer)?;
+    line.push(b'\n');
+    writer.write_all(&line).await
+}
+
+async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Option<String>> {
+    let mut line = String::new();
+    let mut bounded = tokio::io::AsyncReadExt::take(reader, LONGEST as u64);
+    Ok((bounded.read_line(&mut line).await? > 0).then_some(line))
+}
+
+/// Sends a request to the runner of `directory`. Returns none if there is no runner, else whether all was done.
+///
+/// # Errors
+/// The runner ended before it had answered.
+pub async fn ask(directory: &Path, request: &Request, mut say: impl FnMut(&str)) -> io::Result<Option<bool>> {
+    let connected = match short_path(directory) {
+        Ok((_open, path)) => UnixStream::connect(path).await,
+        Err(error) => Err(error),
+    };
+    let stream = match connected {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
+        stream => stream?,
+    };
+    let (reader, mut writer) = stream.into_split();
+    let mut line = serde_json::to_vec(request)?;
+    line.push(b'\n');
+    writer.write_all(&line).await?;
+    let mut reader = BufReader::new(reader);
+    while let Some(line) = next_line(&mut reader).await? {
+        match serde_json::from_str(&line)? {
+            Answer::Line(line) => say(&line),
+            Answer::Done(is_done) => return Ok(Some(is_done)),
+        }
+    }
+    Err(ErrorKind::UnexpectedEof.into())
+}
+
+/// Waits until the runner of `directory` has ended, but no longer than two seconds. A runner ends by itself when its last node has stopped.
+pub async fn ended(directory: &Path) {
+    let end = now() + Duration::from_secs(2);
+    while now() < end && matches!(ask(directory, &Request::Status, |_| {}).await, Ok(Some(_))) {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}

@@ -1,0 +1,197 @@
+//! Web pages for the user of this machine. A program serves its page on loopback for as long as it runs.
+//!
+//! The printed address carries a code behind `#`, which browsers never send. The page's script puts the code into a header of each call
+//! (`common.js`), so a page of another site, which cannot know it, can do nothing. There is no cookie: other servers on this machine would
+//! receive it. A page is one HTML file, one style sheet and one script, all of them in the program, and asks no other host for anything.
+
+pub mod dashboard;
+pub mod gallery;
+
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+
+use actix_web::body::MessageBody;
+use actix_web::dev::{ServerHandle, ServiceRequest, ServiceResponse};
+use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use actix_web::middleware::{DefaultHeaders, Next, from_fn};
+use actix_web::{App, Error, HttpResponse, HttpServer, web};
+use image_cloud_base::config::secrets::{SecretsError, random};
+
+/// The header with the code.
+const CODE: &str = "x-code";
+
+/// How many further ports are tried when the wanted one is taken.
+const PORTS: u16 = 20;
+
+/// The content security policy: a browser loads everything from this server alone. Pictures may come from memory, too.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
+                      form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
+
+/// The parts of a page.
+#[derive(Clone, Copy, Debug)]
+pub struct Files {
+    /// `/`, which names `style.css` and `script.js`.
+    pub html: &'static str,
+    /// `/style.css`.
+    pub style: &'static str,
+    /// `/script.js`, a module.
+    pub script: &'static str,
+}
+
+/// Serves a page until dropped.
+#[derive(Debug)]
+pub struct Page {
+    /// The address to open, with the code.
+    pub address: String,
+    handle: ServerHandle,
+}
+
+impl Page {
+    /// Serves a page on loopback at `port`, or at one of the next ports if it is taken; at any free port for 0. The routes that `api` adds
+    /// are below `/api/`, and answer only callers with the code.
+    ///
+    /// # Errors
+    /// No port is free, or there is no randomness.
+    pub fn open<F>(port: u16, files: Files, api: F) -> io::Result<Page>
+    where
+        F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
+    {
+        let listener = listen(port)?;
+        let own = listener.local_addr()?;
+        let bytes: [u8; 16] = random().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
+        let code = data_encoding::HEXLOWER.encode(&bytes);
+        let access = web::Data::new(Access { port: own.port(), code: code.clone() });
+        let app = move || {
+            let file = |text: &'static str, kind: &'static str| {
+                web::get().to(move || async move { HttpResponse::Ok().content_type(kind).body(text) })
+            };
+            let headers = DefaultHeaders::new()
+                .add((header::CONTENT_SECURITY_POLICY, POLICY))
+                .add((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
+                .add((header::REFERRER_POLICY, "no-referrer"))
+                .add((header::CACHE_CONTROL, "no-store"));
+            App::new()
+                .app_data(access.clone())
+                .wrap(from_fn(require_same_origin))
+                .wrap(headers)
+                .route("/", file(files.html, "text/html; charset=utf-8"))
+                .route("/style.css", file(files.style, "text/css; charset=utf-8"))
+                .route("/script.js", file(files.script, "text/javascript; charset=utf-8"))
+                // Deny by default: this scope matches every other request, however its path is spelled.
+                .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(api.clone())))
+        };
+        let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
+        let handle = server.handle();
+        tokio::spawn(server);
+        Ok(Page { address: format!("http://{own}/#{code}"), handle })
+    }
+}
+
+impl Drop for Page {
+    fn drop(&mut self) {
+        // Tell the server to end, without waiting for that.
+        drop(self.handle.stop(false));
+    }
+}
+
+fn listen(port: u16) -> io::Result<TcpListener> {
+    let ports = if port == 0 { 0..=0 } else { port..=port.saturating_add(PORTS) };
+    let mut error = io::Error::other("no port was tried");
+    for port in ports {
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+            Ok(listener) => return Ok(listener),
+            Err(taken) => error = taken,
+        }
+    }
+    Err(error)
+}
+
+struct Access {
+    port: u16,
+    code: String,
+}
+
+impl Access {
+    /// Rejects requests that another site may have caused.
+    fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
+        let text = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
+        let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
+        // Prevents DNS rebinding: another site can point its own host name at this machine.
+        if !own.iter().any(|host| text(header::HOST) == Some(host.as_bytes())) {
+            return Err("unknown host name: open the address that the command printed");
+        }
+        let is_own = |origin: &[u8]| own.iter().any(|host| origin == format!("http://{host}").as_bytes());
+        if !text(header::ORIGIN).is_none_or(is_own) {
+            return Err("cross-origin requests are not allowed");
+        }
+        Ok(())
+    }
+
+    fn check_code(&self, headers: &HeaderMap) -> Result<(), &'static str> {
+        // Hashes are compared in constant time.
+        if headers.get(CODE).map(|code| blake3::hash(code.as_bytes())) != Some(blake3::hash(self.code.as_bytes())) {
+            return Err("the access code is missing or outdated: open the address that the command printed");
+        }
+        Ok(())
+    }
+}
+
+async fn require_same_origin(
+    access: web::Data<Access>,
+    request: ServiceRequest,
+    next: Next<impl MessageBody + 'static>,
+) -> Result<ServiceResponse<impl MessageBody>, Error> {
+    call_if_allowed(access.check_origin(request.headers()), request, next).await
+}
+
+async fn require_code(
+    access: web::Data<Access>,
+    request: ServiceRequest,
+    next: Next<impl MessageBody + 'static>,
+) -> Result<ServiceResponse<impl MessageBody>, Error> {
+    call_if_allowed(access.check_code(request.headers()), request, next).await
+}
+
+async fn call_if_allowed(
+    verdict: Result<(), &'static str>,
+    request: ServiceRequest,
+    next: Next<impl MessageBody + 'static>,
+) -> Result<ServiceResponse<impl MessageBody>, Error> {
+    match verdict {
+        Ok(()) => Ok(next.call(request).await?.map_into_left_body()),
+        Err(reason) => Ok(request.into_response(HttpResponse::Forbidden().body(reason)).map_into_right_body()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(fields: &[(&'static str, &str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in fields {
+            headers.insert(HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
+        }
+        headers
+    }
+
+    #[test]
+    fn only_the_printed_address_works() {
+        let access = Access { port: 7001, code: "abc".to_owned() };
+        let own = ("host", "127.0.0.1:7001");
+        for fields in [vec![own], vec![("host", "localhost:7001"), ("origin", "http://localhost:7001")]] {
+            assert_eq!(access.check_origin(&headers(&fields)), Ok(()));
+        }
+        for fields in [
+            vec![],
+            vec![("host", "127.0.0.1:7002")],
+            vec![("host", "evil.example:7001")],
+            vec![own, ("origin", "http://evil.example")],
+            vec![own, ("origin", "null")],
+        ] {
+            assert!(access.check_origin(&headers(&fields)).is_err(), "{fields:?}");
+        }
+        assert_eq!(access.check_code(&headers(&[(CODE, "abc")])), Ok(()));
+        assert!(access.check_code(&headers(&[(CODE, "abd")])).is_err() && access.check_code(&headers(&[])).is_err());
+    }
+}

@@ -1,0 +1,137 @@
+//! Garbage collection of blobs: decides which unreferenced blobs to quarantine and which to delete.
+//!
+//! A missing reference does not prove that a blob is garbage: the ledger may come from an older backup, or a wrong clock may have expired
+//! every offer. So only an explicit withdrawal deletes a blob directly. Any other unreferenced blob spends [`QUARANTINE_PERIOD`] in
+//! quarantine first, and is restored if the ledger references it again. The period counts the node's running time, so neither downtime
+//! nor a clock jump shortens it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_base::protocol::user::Date;
+use serde::{Deserialize, Serialize};
+
+/// How long a new upload may stay unreferenced while its owner creates the offer or share link.
+pub const UPLOAD_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+
+/// The running time that a blob spends in quarantine before it is deleted.
+pub const QUARANTINE_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A blob on disk that the ledger does not reference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnreferencedBlob {
+    pub hash: FileHash,
+    /// When the blob was last uploaded, offered or restored from quarantine.
+    pub modified: Date,
+    /// When its last offer or share link was explicitly withdrawn.
+    pub withdrawn: Option<Date>,
+    pub is_quarantined: bool,
+}
+
+/// What to do with an unreferenced blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Quarantine,
+    DeleteWithdrawn,
+    DeleteAfterQuarantine,
+}
+
+/// One node's quarantine timers. The node persists them between runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Collector {
+    timers: BTreeMap<FileHash, Timer>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Timer {
+    /// Identifies the stay in quarantine: another node that shares the directory may restore the blob and quarantine it again.
+    modified: Date,
+    elapsed_ms: u64,
+}
+
+impl Collector {
+    /// Runs one collection over all unreferenced blobs. `elapsed` is the running time since the previous one.
+    pub fn step(
+        &mut self,
+        now: Date,
+        elapsed: Duration,
+        blobs: &[UnreferencedBlob],
+    ) -> Vec<(UnreferencedBlob, Action)> {
+        let previous = std::mem::take(&mut self.timers);
+        let decide = |blob: &UnreferencedBlob| {
+            // An upload after the withdrawal belongs to a newer offer, which this ledger may not know.
+            if blob.withdrawn.is_some_and(|withdrawn| blob.modified <= withdrawn) {
+                return Some((*blob, Action::DeleteWithdrawn));
+            }
+            if !blob.is_quarantined {
+                let age = Duration::from_millis(now.0.saturating_sub(blob.modified.0));
+                return (age > UPLOAD_GRACE_PERIOD).then_some((*blob, Action::Quarantine));
+            }
+            let timer = previous.get(&blob.hash).filter(|timer| timer.modified == blob.modified);
+            let elapsed_ms = timer.map_or(0, |timer| timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64));
+            self.timers.insert(blob.hash, Timer { modified: blob.modified, elapsed_ms });
+            (Duration::from_millis(elapsed_ms) >= QUARANTINE_PERIOD).then_some((*blob, Action::DeleteAfterQuarantine))
+        };
+        blobs.iter().filter_map(decide).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+    const UPLOADED: UnreferencedBlob =
+        UnreferencedBlob { hash: FileHash([1; 32]), modified: Date(HOUR_MS), withdrawn: None, is_quarantined: false };
+    const QUARANTINED: UnreferencedBlob = UnreferencedBlob { is_quarantined: true, ..UPLOADED };
+
+    fn action(collector: &mut Collector, now_ms: u64, elapsed: Duration, blob: UnreferencedBlob) -> Option<Action> {
+        collector.step(Date(now_ms), elapsed, &[blob]).pop().map(|(_, action)| action)
+    }
+
+    #[test]
+    fn an_unknown_blob_is_quarantined_after_the_grace_period() {
+        for (now_ms, expected) in [
+            (0, None),
+            (2 * HOUR_MS, None),
+            (2 * HOUR_MS + 1, Some(Action::Quarantine)),
+            (u64::MAX, Some(Action::Quarantine)),
+        ] {
+            assert_eq!(action(&mut Collector::default(), now_ms, 30 * DAY, UPLOADED), expected, "{now_ms}");
+        }
+    }
+
+    #[test]
+    fn quarantine_lasts_seven_days_of_running_time_whatever_the_clock_says() {
+        let mut collector = Collector::default();
+        for day in 0..7 {
+            assert_eq!(action(&mut collector, u64::MAX, DAY, QUARANTINED), None, "day {day}");
+        }
+        assert_eq!(action(&mut collector, 0, DAY, QUARANTINED), Some(Action::DeleteAfterQuarantine));
+    }
+
+    #[test]
+    fn a_restored_blob_gets_a_full_quarantine_period_again() {
+        let mut collector = Collector::default();
+        action(&mut collector, 0, DAY, QUARANTINED);
+        action(&mut collector, 0, 6 * DAY, QUARANTINED);
+
+        let restored_by_another_node = UnreferencedBlob { modified: Date(5 * HOUR_MS), ..QUARANTINED };
+        assert_eq!(action(&mut collector.clone(), 0, 2 * DAY, restored_by_another_node), None);
+        collector.step(Date(0), DAY, &[]);
+        assert_eq!(action(&mut collector, 0, 2 * DAY, QUARANTINED), None);
+    }
+
+    #[test]
+    fn a_withdrawn_blob_is_deleted_unless_it_was_uploaded_again() {
+        let decide = |withdrawn_ms, blob| {
+            let blob = UnreferencedBlob { withdrawn: Some(Date(withdrawn_ms)), ..blob };
+            action(&mut Collector::default(), 3 * HOUR_MS, Duration::ZERO, blob)
+        };
+        assert_eq!(decide(HOUR_MS, UPLOADED), Some(Action::DeleteWithdrawn));
+        assert_eq!(decide(HOUR_MS, QUARANTINED), Some(Action::DeleteWithdrawn));
+        assert_eq!(decide(HOUR_MS - 1, UPLOADED), Some(Action::Quarantine));
+    }
+}

@@ -1,0 +1,67 @@
+//! The blobs whose last offer or share link was explicitly withdrawn or declined. Nodes delete these promptly, and quarantine every other
+//! unreferenced blob (`core::blob_gc`). Losing an entry is therefore safe: it only delays a deletion.
+//!
+//! No command reads this table. Snapshots include it from level 9; before that, each node knows only the withdrawals in its own log.
+
+use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_base::protocol::user::Date;
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+
+use super::snapshot_serde;
+
+/// How long an entry is retained, so that a node that was down still learns of the withdrawal.
+const ENTRY_TTL_MS: u64 = 7 * 24 * 3_600_000;
+/// The size limit of the table. The oldest entries are evicted first.
+const MAX_ENTRIES: usize = 20_000;
+
+/// When each withdrawn blob lost its last reference.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredWithdrawals")]
+pub struct Withdrawals {
+    dates: OrdMap<FileHash, Date>,
+    #[serde(skip_serializing)]
+    by_date: OrdSet<(Date, FileHash)>,
+}
+
+#[derive(Deserialize)]
+struct StoredWithdrawals {
+    #[serde(deserialize_with = "snapshot_serde::map::<FileHash, _, _, _>")]
+    dates: OrdMap<FileHash, Date>,
+}
+
+impl From<StoredWithdrawals> for Withdrawals {
+    fn from(StoredWithdrawals { dates }: StoredWithdrawals) -> Withdrawals {
+        let by_date = dates.iter().map(|(hash, date)| (*date, *hash)).collect();
+        Withdrawals { dates, by_date }
+    }
+}
+
+impl Withdrawals {
+    /// When the blob was withdrawn.
+    pub fn date_of(&self, hash: FileHash) -> Option<Date> {
+        self.dates.get(&hash).copied()
+    }
+
+    pub(super) fn insert(&mut self, hash: FileHash, date: Date) {
+        self.remove(hash);
+        self.dates.insert(hash, date);
+        self.by_date.insert((date, hash));
+        self.expire(date);
+    }
+
+    pub(super) fn remove(&mut self, hash: FileHash) {
+        if let Some(date) = self.dates.remove(&hash) {
+            self.by_date.remove(&(date, hash));
+        }
+    }
+
+    /// Evicts entries that are too old or exceed the size limit.
+    pub(super) fn expire(&mut self, now: Date) {
+        while let Some(&(date, hash)) = self.by_date.get_min()
+            && (self.dates.len() > MAX_ENTRIES || date.0.saturating_add(ENTRY_TTL_MS) <= now.0)
+        {
+            self.remove(hash);
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! The demo's own cluster. Its nodes are processes of this same program, on free loopback ports, with their data in a temporary directory.
+//!
+//! Nothing is left behind, however the demo ends. Dropping the cluster ends the nodes and removes the directory, after a panic too. If the
+//! demo is killed, the standard input of each node closes. The node then stops, sees that its parent is gone, and removes the directory
+//! itself.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::config::secrets::{KeyBytes, NodeSecrets, SecretsError};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureNumbers, JobNumbers};
+use image_cloud_base::id::NodeId;
+use image_cloud_client::ClientSettings;
+use image_cloud_client::runner::{Inputs, Log, Processes, free_place};
+use image_cloud_core::election::FirstStart;
+use image_cloud_node::daemon::{self, NodeOptions};
+use parking_lot::{Mutex, MutexGuard};
+use thiserror::Error;
+
+/// The hidden first argument that makes this program a node.
+pub const NODE_ARGUMENT: &str = "__node";
+const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
+const CONFIG_FILE: &str = "cluster.toml";
+/// How long a node may take to stop before it is killed.
+const STOP_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Why the demo has no cluster, or why one of its nodes cannot be controlled.
+#[derive(Debug, Error)]
+pub enum ClusterError {
+    #[error("cannot start the nodes: {what}: {source}")]
+    System { what: String, source: std::io::Error },
+    #[error("found no free loopback ports for the nodes between 10000 and 31000")]
+    NoPorts,
+    #[error("node {node} ended at its start ({status}); the end of its log, {log}:\n{tail}")]
+    Ended { node: NodeId, status: String, log: String, tail: String },
+    #[error("the nodes are not ready: {0}")]
+    NotReady(String),
+    #[error(transparent)]
+    Secrets(#[from] SecretsError),
+}
+
+fn system_error(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> ClusterError {
+    let what = what.into();
+    |source| ClusterError::System { what, source }
+}
+
+/// Settings of a new cluster.
+#[derive(Clone, Debug)]
+pub struct ClusterPlan {
+    /// Number of nodes.
+    pub nodes: u16,
+    /// Image workers in each node.
+    pub workers: u32,
+    /// Settings for nodes that fail at random by themselves.
+    pub failures: FailureNumbers,
+    /// Seed of the run. Each node derives its own seed from it.
+    pub seed: u64,
+    /// Id of the run. It names the temporary directory.
+    pub run_id: String,
+    /// Directory for the logs of the nodes.
+    pub logs: PathBuf,
+    /// Whether the nodes' logs are also printed.
+    pub echo: Echo,
+}
+
+/// Where the lines of the nodes' logs go, apart from the log files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Echo {
+    /// To standard error, each line with the number of its node.
+    On,
+    /// Nowhere else.
+    Off,
+}
+
+/// The cluster behind a lock, because the live page also kills and starts nodes.
+#[derive(Clone, Debug)]
+pub struct SharedCluster(Arc<Mutex<OwnCluster>>);
+
+impl SharedCluster {
+    /// Locks the cluster. Hold the guard only for a moment.
+    pub fn lock(&self) -> MutexGuard<'_, OwnCluster> {
+        self.0.lock()
+    }
+
+    /// Returns a function that kills a node, and starts it again after `pause` if the cluster still exists then. The function does not keep
+    /// the cluster alive.
+    pub fn killer(&self, pause: Duration) -> impl Fn(NodeId) -> Result<(), ClusterError> + Send + Sync + 'static {
+        let cluster = Arc::downgrade(&self.0);
+        move |node| {
+            let Some(own) = cluster.upgrade().map(SharedCluster) else { return Ok(()) };
+            own.lock().kill(node)?;
+            let cluster = cluster.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(pause).await;
+                let started = cluster.upgrade().map(|own| SharedCluster(own).lock().restart(node));
+                if let Some(Err(error)) = started {
+                    log::warn!("node {node} was killed and does not start again: {error}");
+                }
+            });
+            Ok(())
+        }
+    }
+}
+
+impl From<OwnCluster> for SharedCluster {
+    fn from(cluster: OwnCluster) -> Self {
+        SharedCluster(Arc::new(Mutex::new(cluster)))
+    }
+}
+
+/// Running nodes. Dropping the value ends them and removes their directory.
+#[derive(Debug)]
+pub struct OwnCluster {
+    directory: PathBuf,
+    config: ClusterConfig,
+    plan: ClusterPlan,
+    program: PathBuf,
+    log: Log,
+    /// Made before any node starts, so that the demo's clients can use them too.
+    secrets: NodeSecrets,
+    processes: Processes,
+}
+
+impl OwnCluster {
+    /// Starts the nodes, but does not wait until they are ready.
+    ///
+    /// # Errors
+    /// There are no free ports, or the system refuses a directory or a process.
+    pub fn start(plan: &ClusterPlan) -> Result<OwnCluster, ClusterError> {
+        let node = |id: u16| {
+            let place = free_place().ok_or(ClusterError::NoPorts)?;
+            Ok(ConfiguredNode { id: NodeId(id), http: place.http, peer: Some(place.peer) })
+        };
+        let nodes = (1..=plan.nodes).map(node).collect::<Result<_, ClusterError>>()?;
+        let log = match plan.echo {
+            Echo::On => Log::to(std::io::stderr()),
+            Echo::Off => Log::to(std::io::sink()),
+        };
+        let log = log.map_err(system_error("a thread for the logs"))?;
+        let program = std::env::current_exe().map_err(system_error("the path of this program"))?;
+        let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
+        DirBuilder::new().mode(0o700).create(&directory).map_err(system_error(directory.display().to_string()))?;
+        let config = ClusterConfig {
+            data: directory.join("data"),
+            nodes,
+            jobs: JobNumbers { workers: plan.workers, ..JobNumbers::default() },
+            failures: plan.failures.clone(),
+            ..ClusterConfig::default()
+        };
+        let secrets = match config.node_secrets(NodeId(1)) {
+            Ok(secrets) => secrets,
+            Err(error) => {
+                remove_directory(&directory);
+                return Err(error.into());
+            }
+        };
+        // From here on, an early return drops the cluster, which cleans up.
+        let (plan, processes) = (plan.clone(), Processes::default());
+        let mut cluster = OwnCluster { directory, config, plan, program, log, secrets, processes };
+        let text =
+            toml::to_string(&cluster.config).map_err(std::io::Error::other).map_err(system_error(CONFIG_FILE))?;
+        let path = cluster.directory.join(CONFIG_FILE);
+        fs::write(&path, text).map_err(system_error(path.display().to_string()))?;
+        for id in (1..=cluster.plan.nodes).map(NodeId) {
+            let file = cluster.log_path(id);
+            File::create(&file).map_err(system_error(file.display().to_string()))?;
+            cluster.restart(id)?;
+        }
+        Ok(cluster)
+    }
+
+    /// Starts a node, or starts it again after it was killed. It keeps its old data, and its log file is continued.
+    ///
+    /// # Errors
+    /// The system refuses the process or its log file.
+    pub fn restart(&mut self, node: NodeId) -> Result<(), ClusterError> {
+        let path = self.log_path(node);
+        let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
+        let seed = self.plan.seed.wrapping_mul(1_000_003).wrapping_add(u64::from(node.0));
+        let mut command = Command::new(&self.program);
+        command
+            .args([NODE_ARGUMENT, &node.to_string(), &seed.to_string(), &std::process::id().to_string()])
+            .arg(&self.directory)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let started = self.processes.start(node, &mut command);
+        let child = started.map_err(system_error(format!("node {node} ({})", self.program.display())))?;
+        let Some(lines) = child.stderr.take() else { return Ok(()) };
+        self.log.follow(node, lines, Some(file)).map_err(system_error("a thread for the log"))
+    }
+
+    fn log_path(&self, id: NodeId) -> PathBuf {
+        self.plan.logs.join(format!("node-{id}.log"))
+    }
+
+    /// Settings for a client that knows every node and has the admin token.
+    pub fn client_settings(&self, seed: u64) -> ClientSettings {
+        ClientSettings::beside(&self.config, &self.secrets, seed)
+    }
+
+    /// The cluster's key, with which the demo opens locked pictures to check them.
+    pub fn key(&self) -> &KeyBytes {
+        &self.secrets.cluster_key
+    }
+
+    /// Checks that no node has ended by itself.
+    ///
+    /// # Errors
+    /// A node has ended. The error says which one, with its exit status and the end of its log.
+    pub fn check(&mut self) -> Result<(), ClusterError> {
+        match self.processes.ended().first() {
+            None => Ok(()),
+            Some((node, status)) => Err(ClusterError::Ended {
+                node: *node,
+                status: status.to_string(),
+                log: self.log_path(*node).display().to_string(),
+                tail: self.log.last_lines(*node),
+            }),
+        }
+    }
+
+    /// Kills a node with `kill -9`, as a power cut would. [`check`](OwnCluster::check) does not report a node that was killed here.
+    ///
+    /// # Errors
+    /// The node does not run, or the system refuses.
+    pub fn kill(&mut self, node: NodeId) -> Result<(), ClusterError> {
+        self.processes.kill(node).map(|_| ()).map_err(system_error(format!("killing node {node}")))
+    }
+
+    /// The cluster's private directory, which is removed with the cluster.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Asks all nodes to stop, and kills those that still run after the deadline.
+    pub fn end_nodes(&mut self) {
+        for node in self.processes.stop_all(STOP_DEADLINE) {
+            log::warn!("node {node} did not stop within {} s and was killed", STOP_DEADLINE.as_secs());
+        }
+    }
+
+    /// Ends the nodes and removes their directory.
+    pub fn stop(&mut self) {
+        self.end_nodes();
+        remove_directory(&self.directory);
+    }
+
+    /// The nodes' standard inputs. They carry commands even to a node that ignores the network because it simulates a failure.
+    pub fn inputs(&self) -> Inputs {
+        self.processes.inputs()
+    }
+}
+
+impl Drop for OwnCluster {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn remove_directory(directory: &Path) {
+    if let Err(error) = fs::remove_dir_all(directory)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        log::warn!("cannot remove {}: {error}", directory.display());
+    }
+}
+
+/// Runs this process as a node. The program calls it when its first argument is [`NODE_ARGUMENT`]. `arguments` are those that follow: node
+/// id, seed, process id of the demo, directory.
+pub fn run_as_node(arguments: &[String]) -> ExitCode {
+    daemon::init_logging(None);
+    let parsed = match arguments {
+        [id, seed, demo, directory] => {
+            id.parse().ok().zip(seed.parse().ok()).zip(demo.parse().ok()).zip(Some(directory))
+        }
+        _ => None,
+    };
+    let Some((((id, seed), demo), directory)) = parsed else {
+        eprintln!("demo: {NODE_ARGUMENT} is for the demo's own nodes; use cloud-node to start one");
+        return ExitCode::from(2);
+    };
+    let directory = Path::new(directory);
+    let code = run_node(directory, id, seed);
+    // A demo that was killed cannot clean up, so its orphaned nodes do. The demo may have died before this process even began, so compare
+    // the parent with the process id in the arguments.
+    let is_orphan = rustix::process::getppid().map(|parent| parent.as_raw_pid()) != Some(demo);
+    let is_ours = directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
+    if is_orphan && is_ours {
+        remove_directory(directory);
+    }
+    code
+}
+
+fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
+    let config = ClusterConfig::load(Some(&directory.join(CONFIG_FILE)));
+    let config = config.and_then(|config| Ok((config.node(id)?.place(), config)));
+    let (place, config) = match config {
+        Ok(found) => found,
+        Err(error) => {
+            eprintln!("demo: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    let first_start = FirstStart::Everybody;
+    let options =
+        NodeOptions { id, config, first_start, place, home: None, secrets_from: None, seed, exit_with_parent: true };
+    match daemon::run(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            log::error!("node {id}: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}

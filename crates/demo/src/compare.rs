@@ -1,0 +1,226 @@
+//! `demo compare RUN_A RUN_B`: what changed between two runs, and whether a change is more than noise. [`read`] reads the reports;
+//! [`table`] draws the conclusions and is **pure**.
+//!
+//! Noise is estimated from the one-second samples of both runs. A change counts if it is larger than two standard errors of the difference
+//! of the means, and larger than 5 per cent, because two runs of the same program differ by that much even on a quiet machine.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use image_cloud_client::web::dashboard::replay::RunError;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::report::narrative::time;
+use crate::report::{SCHEMA_VERSION, text};
+use crate::terminal;
+
+/// Two runs of the same program differ by this share even on a quiet machine, so no smaller change counts.
+const MIN_NOISE: f64 = 0.05;
+/// Runs with fewer whole seconds than this say nothing about noise.
+const MIN_SECONDS: usize = 5;
+
+/// Two runs.
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  demo compare runs/20261121-031446-7f3a runs/latest")]
+pub struct Arguments {
+    /// Directory of the first run
+    #[arg(value_name = "RUN_A")]
+    pub before: PathBuf,
+    /// Directory of the run that is held against it
+    #[arg(value_name = "RUN_B")]
+    pub after: PathBuf,
+}
+
+/// The part of a report that the comparison needs.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Run {
+    tool: Settings,
+    run: Settings,
+    host: Settings,
+    metrics: Metrics,
+    totals: Totals,
+    by_operation: BTreeMap<String, Latencies>,
+    timeline: Vec<Second>,
+}
+
+type Settings = BTreeMap<String, Value>;
+
+#[derive(Clone, Debug, Deserialize)]
+struct Metrics {
+    success_rate: f64,
+    requests_per_sec: f64,
+    latency_ms: Option<LatencyMs>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Totals {
+    requests: u64,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Latencies {
+    latency_ms: Option<LatencyMs>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct LatencyMs {
+    p50: f64,
+    p99: f64,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Second {
+    completed: f64,
+    p50: Option<f64>,
+    p99: Option<f64>,
+}
+
+/// Runs the command: prints the table.
+pub fn run(arguments: &Arguments) -> ExitCode {
+    let runs = read(&arguments.before).and_then(|before| Ok((before, read(&arguments.after)?)));
+    match runs {
+        Ok((before, after)) => {
+            terminal::print(&table(&before, &after));
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("demo: {error}");
+            ExitCode::from(match error {
+                RunError::NotFound(_) => 3,
+                RunError::File { .. } => 1,
+                RunError::Damaged { .. } | RunError::OtherFormat { .. } => 6,
+            })
+        }
+    }
+}
+
+/// Reads the report in the directory of a run.
+///
+/// # Errors
+/// The directory has no report, or the report is damaged or of another format. The error names the file.
+pub fn read(directory: &Path) -> Result<Run, RunError> {
+    let path = directory.join("report.json");
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) => {
+            return Err(match error.kind() {
+                ErrorKind::NotFound | ErrorKind::NotADirectory => RunError::NotFound(directory.to_owned()),
+                ErrorKind::InvalidData => RunError::Damaged { path, why: error.to_string() },
+                _ => RunError::File { path, source: error },
+            });
+        }
+    };
+    let damaged = |error: serde_json::Error| RunError::Damaged { path: path.clone(), why: error.to_string() };
+    let report: Value = serde_json::from_str(&text).map_err(damaged)?;
+    let version = &report["schema_version"];
+    if version.as_u64() != Some(SCHEMA_VERSION.into()) {
+        return Err(RunError::OtherFormat { found: version.to_string(), path });
+    }
+    serde_json::from_value(report).map_err(damaged)
+}
+
+/// The comparison as text: a line for each figure, then the settings that differ.
+pub fn table(before: &Run, after: &Run) -> String {
+    let mut table = format!("{:<22}{:>11}{:>11}{:>10}\n", "", "RUN_A", "RUN_B", "change");
+    let mut line = |name: &str, (a, b): (f64, f64), noise: Option<f64>, show: &dyn Fn(f64) -> String| {
+        let change = if a > 0.0 { b / a - 1.0 } else { 0.0 };
+        let verdict = match noise {
+            _ if show(a) == show(b) => "the same".to_owned(),
+            None => "too short a run to tell it from noise".to_owned(),
+            Some(noise) if change.abs() > noise => format!("beyond noise (±{:.0} %)", noise * 100.0),
+            Some(noise) => format!("within noise (±{:.0} %)", noise * 100.0),
+        };
+        // Writing to a String never fails.
+        let _ = writeln!(table, "{name:<22}{:>11}{:>11}{:>+8.1} %   {verdict}", show(a), show(b), change * 100.0);
+    };
+    let both = |pick: fn(&Run) -> f64| (pick(before), pick(after));
+    line("answered correctly", both(|run| run.metrics.success_rate), Some(share_noise(before, after)), &|share| {
+        text::share(share)
+    });
+    let seconds = |pick: fn(&Second) -> Option<f64>| noise(&before.seconds(pick), &after.seconds(pick));
+    line(
+        "answers a second",
+        both(|run| run.metrics.requests_per_sec),
+        seconds(|second| Some(second.completed)),
+        &|rate| format!("{rate:.1}"),
+    );
+    if let (Some(a), Some(b)) = (&before.metrics.latency_ms, &after.metrics.latency_ms) {
+        line("typical latency", (a.p50, b.p50), seconds(|second| second.p50), &time);
+        line("99 % within", (a.p99, b.p99), seconds(|second| second.p99), &time);
+    }
+    if before.by_operation.len() > 1 {
+        for (name, a) in &before.by_operation {
+            let b = after.by_operation.get(name).and_then(|latencies| latencies.latency_ms.as_ref());
+            if let (Some(a), Some(b)) = (&a.latency_ms, b) {
+                line(&format!("  {name}, typical"), (a.p50, b.p50), seconds(|second| second.p50), &time);
+            }
+        }
+    }
+    let differing = before.differing(after);
+    if !differing.is_empty() {
+        table += &text::wrapped("", &format!("\nNot the same conditions: {}\n", differing.join(", ")), 80);
+    }
+    table
+}
+
+impl Run {
+    /// One value for each whole second. The last second is left out, because it was cut off when the load ended.
+    fn seconds(&self, pick: fn(&Second) -> Option<f64>) -> Vec<f64> {
+        let whole = self.timeline.split_last().map_or(&[][..], |(_, whole)| whole);
+        whole.iter().filter_map(pick).collect()
+    }
+
+    /// The settings that differ, except those that differ in any two runs, such as the id.
+    fn differing(&self, other: &Run) -> Vec<String> {
+        const ALWAYS_DIFFERENT: [&str; 4] = ["id", "started_unix_ms", "seed", "partial"];
+        let pairs = [(&self.run, &other.run), (&self.tool, &other.tool), (&self.host, &other.host)];
+        let settings = pairs.into_iter().flat_map(|(ours, theirs)| {
+            ours.iter().map(move |(name, value)| (name, value, theirs.get(name).unwrap_or(&Value::Null)))
+        });
+        let differing =
+            settings.filter(|(name, ours, theirs)| !ALWAYS_DIFFERENT.contains(&name.as_str()) && ours != theirs);
+        let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        differing.map(|(name, ours, theirs)| format!("{name} {} and {}", word(ours), word(theirs))).collect()
+    }
+}
+
+/// By how much two means may differ by chance, as a share of the mean. `None` if a run has too few seconds.
+fn noise(before: &[f64], after: &[f64]) -> Option<f64> {
+    let relative_error = |values: &[f64]| {
+        let count = values.len() as f64;
+        let mean = values.iter().sum::<f64>() / count;
+        let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0);
+        (values.len() >= MIN_SECONDS && mean > 0.0).then(|| (variance / count).sqrt() / mean)
+    };
+    let (before, after) = (relative_error(before)?, relative_error(after)?);
+    Some((2.0 * before.hypot(after)).max(MIN_NOISE))
+}
+
+/// By how much the success rates of two runs may differ by chance: two standard errors of the difference.
+fn share_noise(before: &Run, after: &Run) -> f64 {
+    let variance = |run: &Run| {
+        let share = run.metrics.success_rate;
+        share * (1.0 - share) / run.totals.requests.max(1) as f64
+    };
+    2.0 * (variance(before) + variance(after)).sqrt()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_noise_grows_with_the_variation_between_seconds() {
+        assert_eq!(noise(&[100.0; 20], &[103.0; 20]), Some(MIN_NOISE));
+        let varying: Vec<f64> = (0..20).map(|second| if second % 2 == 0 { 50.0 } else { 150.0 }).collect();
+        assert!(noise(&varying, &varying).is_some_and(|noise| (0.25..0.4).contains(&noise)));
+        assert_eq!(noise(&[100.0; 4], &[100.0; 20]), None);
+    }
+}

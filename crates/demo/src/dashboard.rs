@@ -1,0 +1,52 @@
+//! The live page of a run. It costs next to nothing while nobody has it open, and the run goes on if the page cannot be served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_client::ClientSettings;
+use image_cloud_client::web::dashboard::actions::{Buttons, Kill};
+use image_cloud_client::web::dashboard::request_stats::Answers;
+use image_cloud_client::web::dashboard::{self, LivePage};
+
+use crate::cluster::SharedCluster;
+use crate::observer::Observer;
+use crate::progress::Progress;
+use crate::terminal;
+
+/// How long a killed node stays down before it is started again.
+const DOWN_TIME: Duration = Duration::from_secs(8);
+
+/// Serves the page and prints its address. The page has buttons that make nodes fail only if the cluster is the demo's own.
+pub fn open(
+    settings: ClientSettings,
+    answers: &Answers,
+    own: Option<&SharedCluster>,
+    observer: &Arc<Observer>,
+    progress: &Progress,
+) -> Option<LivePage> {
+    let buttons = own.map_or_else(Buttons::default, |own| {
+        let killer = Arc::new(own.killer(DOWN_TIME));
+        let observer = observer.clone();
+        let kill: Kill = Arc::new(move |node| {
+            let (killer, observer) = (killer.clone(), observer.clone());
+            Box::pin(async move {
+                killer(node).map_err(|error| error.to_string())?;
+                observer.note_killed(node, "killed on the live page");
+                Ok(format!("node {node} is killed, and starts again after {} s", DOWN_TIME.as_secs()))
+            })
+        });
+        Buttons::All(Some(kill))
+    });
+    // Without a terminal several demos may run at the same time, so take any free port.
+    let port = if terminal::is_watched() { dashboard::PORT } else { 0 };
+    match dashboard::open(port, settings, Some(answers.clone()), buttons) {
+        Ok(page) => {
+            progress.say(&format!("see it live: {}", page.address));
+            Some(page)
+        }
+        Err(error) => {
+            progress.say(&format!("the run has no page: {error}"));
+            None
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Figures of the machine and of this process: cores, memory, processor time.
+
+use std::time::Duration;
+
+use image_cloud_base::time::{Moment, now};
+use image_cloud_node::actor::process_stats;
+use sysinfo::System;
+
+use crate::report::{Host, Usage};
+
+pub fn host() -> Host {
+    let mut system = System::new();
+    system.refresh_memory();
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    Host { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
+}
+
+/// Measures what this process uses from a given moment on.
+#[derive(Debug)]
+pub struct OwnUsage {
+    began: Moment,
+    cpu_before: Duration,
+}
+
+impl OwnUsage {
+    /// Starts the measurement.
+    pub fn start() -> OwnUsage {
+        OwnUsage { began: now(), cpu_before: process_stats::usage().cpu }
+    }
+
+    /// Returns the usage for the report. Memory is measured only here: it is largest at the end, when it holds all records.
+    pub fn usage(&self) -> Usage {
+        let process_stats::Usage { cpu, memory_bytes: memory_max_bytes } = process_stats::usage();
+        let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;
+        let seconds = now().since(self.began).as_secs_f64();
+        let cpu_cores = if seconds > 0.0 { cpu_ms as f64 / 1000.0 / seconds } else { 0.0 };
+        Usage { cpu_ms, cpu_cores, memory_max_bytes }
+    }
+}

@@ -1,0 +1,59 @@
+//! What follows the report in a terminal: the cluster stays up, nodes fail at random, and events are printed until Ctrl-C.
+
+use std::time::Duration;
+
+use image_cloud_base::time::{now, unix_millis};
+
+use crate::driver::{LOOK_EVERY, observation, perform};
+use crate::failure_scenario::RandomFailures;
+use crate::observer::narrate;
+use crate::options::FailureMode;
+use crate::outages::seconds_since;
+use crate::report::text;
+use crate::setup::Prepared;
+use crate::terminal;
+
+/// After this long without an event, a line shows the state of the nodes.
+const STATE_LINE_AFTER: Duration = Duration::from_secs(30);
+
+/// Makes nodes fail and prints events until the output is closed. The caller drops the future on Ctrl-C. The printed times count from
+/// `start_unix_ms`, when the load began.
+pub async fn keep_running(prepared: &Prepared, start_unix_ms: u64) {
+    let Prepared { options, cluster, observer, own, .. } = prepared;
+    let inputs = own.as_ref().map(|own| own.lock().inputs());
+    // Nodes of an attached cluster fail only if the user asked for it. With `--failures random` the demo's nodes fail by themselves,
+    // without a command from here.
+    let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureMode::None);
+    let sends_failures = may_fail && options.failures != FailureMode::Random;
+    let start = now();
+    let what = if sends_failures { "and now and then the demo makes one fail" } else { "and the demo makes none fail" };
+    if !terminal::print(&format!("\nThe nodes run on, {what}. Ctrl-C ends them.\n")) {
+        return;
+    }
+    let mut random = RandomFailures::new(options.seed, Duration::ZERO);
+    let mut next_state_line = STATE_LINE_AFTER;
+    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut is_output_open = true;
+    while is_output_open {
+        ticks.tick().await;
+        for event in observer.look().await {
+            if let Some(text) = narrate(&event, start_unix_ms) {
+                is_output_open &= terminal::print(&format!("{}\n", text.trim_end()));
+                next_state_line = now().since(start);
+            }
+        }
+        let (at, snapshot) = (now().since(start), observer.snapshot());
+        let moment = text::moment(seconds_since(start_unix_ms, unix_millis()));
+        if sends_failures {
+            for command in random.step(&observation(at, 0, &snapshot)) {
+                let (Ok(line) | Err(line)) = perform(cluster, inputs.as_ref(), &command).await;
+                is_output_open &= terminal::print(&format!("{moment}  {line}\n"));
+            }
+        }
+        if at >= next_state_line {
+            is_output_open &= terminal::print(&format!("{moment}  nodes {}\n", snapshot.line()));
+            next_state_line = at + STATE_LINE_AFTER;
+        }
+    }
+}

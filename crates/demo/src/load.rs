@@ -1,0 +1,247 @@
+//! The load of a run: clients send requests, nodes fail, and answers are checked. It also waits for the last recovery and proves the users'
+//! rights.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use actix::Actor;
+use anyhow::{Context, Result};
+use image_cloud_base::time::{now, unix_millis};
+use image_cloud_client::web::dashboard::request_stats::Answers;
+use image_cloud_image::{ClusterKey, Limits};
+use tokio::sync::{mpsc, watch};
+
+use crate::clients::{Client, Counters, Load, Model, SendAll};
+use crate::driver::{Driver, LOOK_EVERY, watch_nodes};
+use crate::failure_scenario::{Ending, Scenario, Settings};
+use crate::host_info::OwnUsage;
+use crate::interrupt::{Interrupt, Signals};
+use crate::options::FailureMode;
+use crate::record::{Outcome, Record};
+use crate::report::{Usage, Verification};
+use crate::request_plan::{Plan, WorkMix};
+use crate::response_check::ImageChecker;
+use crate::setup::Prepared;
+use crate::share;
+use crate::share::reconcile::RightsProof;
+use crate::verifier::{self, Findings};
+use crate::write_probe::{Write, Writer};
+
+/// How long the load waits at its end until every node is Active again.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The result of the load.
+pub struct LoadResult {
+    /// The records of all requests, in the order of the plan.
+    pub records: Vec<Record>,
+    /// How many answers were checked, how many were wrong, and what the checks cost.
+    pub verification: Verification,
+    pub start_unix_ms: u64,
+    /// Writes to the key-value store during the load. Only the demo's own cluster gets any.
+    pub writes: Vec<Write>,
+    /// Processor time and memory of the demo itself.
+    pub demo_process: Usage,
+    /// Notes for the reader of the report.
+    pub notes: Vec<String>,
+    /// The signal that ended the load early.
+    pub cut_short_by: Option<Interrupt>,
+    /// Whether every node was Active again in time.
+    pub all_back: bool,
+    /// The proof about the users' rights, with `--op share`.
+    pub rights: Option<RightsProof>,
+}
+
+/// Sends the planned requests until each has a result or the user interrupts.
+///
+/// # Errors
+/// The system cannot start a thread, or a task has panicked.
+pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResult> {
+    let Prepared { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } = &*prepared;
+    let plan = Plan {
+        seed: options.seed,
+        run_id: run.id.clone(),
+        clients: run.clients,
+        requests_each: run.requests_each,
+        mix: options.arguments.op,
+        pictures: pictures.len(),
+        labelled: (0..pictures.len()).filter(|&number| pictures[number].takes_label).collect(),
+    };
+    let total = plan.total();
+    let own_key = own.as_ref().map(|own| ClusterKey::new(own.lock().key().0));
+    let cluster_key = own_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
+    // Leave half of the cores to the nodes, which need them more than the checks do.
+    let checking_workers = (host.cores / 2).max(1);
+    let checker = Arc::new(ImageChecker { cluster_key, limits: Limits::default() });
+    let (queue, workers) = verifier::start(checker, checking_workers)?;
+    let (records, received) = mpsc::channel(1024);
+    let collecting = tokio::spawn(collect(received, answers.clone()));
+    let (stopper, stop) = watch::channel(false);
+    let counters = Arc::new(Counters::default());
+
+    observer.look().await;
+    observer.begin_load();
+    let own_usage = OwnUsage::start();
+    let (start, start_unix_ms) = (now(), unix_millis());
+    let shared = Arc::new(Load {
+        service: Arc::new(cluster.clone()),
+        plan,
+        pictures: pictures.clone(),
+        model: run.rate.map_or(Model::Closed, |rate| Model::Open { rate }),
+        verify: options.arguments.verify,
+        queue,
+        counters: counters.clone(),
+        stop,
+        records,
+        start,
+        share: share.clone(),
+    });
+    let clients: Vec<_> = (0..run.clients).map(|number| Client::new(number, shared.clone()).start()).collect();
+    drop(shared);
+
+    // The demo writes no keys into a cluster that existed before it.
+    let writer = own.as_ref().map(|_| Writer::start(cluster.clone(), start));
+    let inputs = own.as_ref().map(|own| own.lock().inputs());
+    let ending = if inputs.is_some() { Ending::OnCommand } else { Ending::Estimated };
+    let scenario = (options.failures == FailureMode::Scenario).then(|| Scenario::new(Settings { total, ending }));
+    let mut driver = Driver {
+        cluster: cluster.clone(),
+        inputs,
+        observer: observer.clone(),
+        counters: counters.clone(),
+        progress: progress.clone(),
+        scenario,
+        start,
+        troubles: Vec::new(),
+        commanded: 0,
+    };
+    let watching = tokio::spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
+    let mut sending = Box::pin(futures::future::join_all(clients.iter().map(|client| client.send(SendAll))));
+    let sent = signals.run_until_interrupted(async {
+        tokio::select! {
+            _ = &mut sending => {}
+            () = driver.drive() => {}
+        }
+    });
+    if sent.await.is_err() {
+        progress.say("interrupted: waiting a second for what is under way (again: stop at once)");
+        // The clients still hold the receiver, so this send does not fail.
+        let _ = stopper.send(true);
+        sending.await;
+    }
+    drop(clients);
+    let records = collecting.await.context("the records are lost")?;
+    let demo_process = own_usage.usage();
+    let writes = writer.map(Writer::finish).unwrap_or_default();
+
+    // After an interrupt, `run_until_interrupted` does not even begin this work.
+    let afterwards = signals.run_until_interrupted(async {
+        let all_back = wait_for_recovery(&mut driver, options.failures, total).await;
+        let rights = match share {
+            Some(share) => Some(share.prove().await),
+            None => None,
+        };
+        (all_back, rights)
+    });
+    let afterwards = afterwards.await;
+    watching.abort();
+    let findings = tokio::task::spawn_blocking(|| workers.finish()).await.context("the checks are lost")?;
+
+    let cut_short_by = afterwards.as_ref().err().copied();
+    let (all_back, rights) = afterwards.unwrap_or_default();
+    let mut notes = report_notes(&driver, prepared, total, cut_short_by.is_some());
+    if !all_back && cut_short_by.is_none() {
+        notes.push(format!("not every node was Active again within {} s after the load", PATIENCE.as_secs()));
+    }
+    let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
+    let verification = Verification {
+        checked: findings.checked,
+        wrong: findings.wrong.len() as u64,
+        work_s: findings.work.as_secs_f64(),
+        clients_waited_s: clients_waited.as_secs_f64(),
+        workers: checking_workers,
+    };
+    let records = apply_findings(records, findings);
+    Ok(LoadResult { records, verification, start_unix_ms, writes, demo_process, notes, cut_short_by, all_back, rights })
+}
+
+async fn collect(mut received: mpsc::Receiver<Record>, answers: Answers) -> Vec<Record> {
+    let mut records = Vec::new();
+    while let Some(record) = received.recv().await {
+        answers.note(record.answered_by().map(|node| (node, record.latency())));
+        records.push(record);
+    }
+    records
+}
+
+/// Sorts the records into the order of the plan, and marks the answers that the checks found wrong.
+fn apply_findings(mut records: Vec<Record>, findings: Findings) -> Vec<Record> {
+    records.sort_by_key(|record| record.index);
+    for (index, why) in findings.wrong {
+        if let Ok(position) = records.binary_search_by_key(&index, |record| record.index)
+            && let Outcome::Answered { node, .. } = records[position].outcome
+        {
+            records[position].outcome = Outcome::Wrong { node, why };
+        }
+    }
+    records
+}
+
+/// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` if this takes too long.
+async fn wait_for_recovery(driver: &mut Driver, failures: FailureMode, total: u64) -> bool {
+    if failures == FailureMode::None {
+        driver.observer.look().await;
+        return true;
+    }
+    let deadline = now() + PATIENCE;
+    loop {
+        let snapshot = driver.observer.snapshot();
+        driver.step(total, &snapshot).await;
+        if !driver.is_failing() && snapshot.is_settled(snapshot.nodes.len()) {
+            // Give the observer time for one more look, which brings the last events.
+            tokio::time::sleep(LOOK_EVERY).await;
+            return true;
+        }
+        if now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn report_notes(driver: &Driver, prepared: &mut Prepared, total: u64, is_cut_short: bool) -> Vec<String> {
+    let Prepared { options, run, host, notes, own, .. } = prepared;
+    let mut notes = std::mem::take(notes);
+    match own {
+        Some(own) => {
+            notes.push(format!(
+                "the demo, its checks and its nodes share {} cores: each takes time from the others",
+                host.cores
+            ));
+            notes.extend(own.lock().check().err().map(|error| error.to_string()));
+        }
+        None => notes.push("times of events are by the clocks of the attached nodes".to_owned()),
+    }
+    let expected = if run.nodes > 1 { 2 } else { 1 };
+    if driver.scenario.is_some() && driver.commanded < expected && !is_cut_short {
+        notes.push(format!(
+            "{} of the scenario's {expected} failures took place: the {total} requests were done before every node was \
+             Active again and a coordinator known; more requests leave room for it",
+            driver.commanded
+        ));
+    }
+    if options.arguments.op == WorkMix::Share {
+        if run.rate.is_none() {
+            notes.push(format!(
+                "every client is a user who keeps {} requests under way, as if asking from several devices at once",
+                share::LANES
+            ));
+        }
+        notes.push("asked_again: a node sent a reader on to the coordinator, or did not answer".to_owned());
+        if own.is_none() {
+            notes.push(format!("the users demo-{}-N stay registered at the attached cluster", run.id));
+        }
+    }
+    notes.extend(driver.troubles.iter().cloned());
+    notes
+}

@@ -1,0 +1,148 @@
+//! `report.html`: the report as a single page that can be shared. It begins with the story of the run, and needs neither scripts nor the
+//! network.
+
+use crate::report::Report;
+use crate::report::format::{grouped, plural};
+pub use crate::report::svg::escape;
+use crate::report::svg::{self, chart};
+use crate::report::text::{self, value};
+use crate::report::{json, narrative};
+use crate::statistics::Latencies;
+
+const STYLE: &str = include_str!("report.css");
+
+/// Returns the whole page.
+pub fn html(report: &Report) -> String {
+    let title = format!("Image Cloud run {}", report.run.id);
+    let text = escape(&text::page(report));
+    // Escape "</", which would end the element that holds the data.
+    let data = json::json(report).replace("</", "<\\/");
+    let (outcome, rest) = report.story.split_first().map_or(("", &[][..]), |(first, rest)| (first.as_str(), rest));
+    let story: String =
+        rest.iter().map(|sentence| format!("<li>{}</li>\n", escape(sentence).replace(" ms", "\u{a0}ms"))).collect();
+    format!(
+        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+         <meta name=\"color-scheme\" content=\"light dark\">\n<title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n\
+         <body>\n<main>\n<h1>{outcome}</h1>\n<p class=\"sub\">{subtitle}</p>\n\
+         <div class=\"first\">\n<ul class=\"story\">\n{story}</ul>\n<div class=\"wide\">\n{periods}</div>\n</div>\n\
+         {thresholds}<figure>\n{chart}</figure>\n{further_files}\
+         <h2>Each operation</h2>\n<div class=\"wide\">\n{operations}</div>\n\
+         <details open id=\"all\"><summary>The whole report</summary><pre>{text}</pre></details>\n</main>\n\
+         <script type=\"application/json\" id=\"report\">{data}</script>\n</body>\n</html>\n",
+        title = escape(&title),
+        chart_style = svg::STYLE,
+        outcome = escape(outcome),
+        subtitle = escape(&subtitle(report)),
+        periods = periods(report),
+        thresholds = thresholds(report),
+        chart = chart(report),
+        further_files = further_files(report),
+        operations = operations(report),
+    )
+}
+
+/// Describes the run in general terms, for readers who know nothing about it.
+fn subtitle(report: &Report) -> String {
+    let run = &report.run;
+    let (clients, nodes) = (plural(run.clients.into(), "client"), plural(run.nodes as u64, "node"));
+    let what = match run.operation.as_str() {
+        "seal" => "sent pictures to be locked",
+        "label" => "sent pictures to be labelled",
+        "mix" => "sent pictures to be locked or labelled",
+        _ => "locked pictures for one another and opened them",
+    };
+    let failures = match run.failures.as_str() {
+        "none" => "No failure was simulated.",
+        _ => "Meanwhile failures of nodes were simulated.",
+    };
+    format!("{clients} {what}, on a cluster of {nodes}, one of which, the coordinator, gives out the work. {failures}")
+}
+
+/// A row of a table: its name, then its cells. `cell` is the element of the cells, `td` or `th`.
+fn row(name: &str, cells: impl IntoIterator<Item = String>, cell: &str) -> String {
+    let cells: String = cells.into_iter().map(|text| format!("<{cell}>{}</{cell}>", escape(&text))).collect();
+    format!("<tr><th>{}</th>{cells}</tr>\n", escape(name))
+}
+
+/// A table that compares normal operation with each failure.
+fn periods(report: &Report) -> String {
+    let columns: Vec<_> = report.periods.iter().map(narrative::figures).collect();
+    let head = row("", report.periods.iter().map(narrative::name), "th");
+    let line = |(number, name): (usize, &&str)| row(name, columns.iter().map(|column| column[number].clone()), "td");
+    let lines: String = narrative::FIGURES.iter().enumerate().map(line).collect();
+    format!("<table>\n{head}{lines}</table>\n")
+}
+
+fn thresholds(report: &Report) -> String {
+    if report.thresholds.is_empty() {
+        return String::new();
+    }
+    let line = |threshold: &super::ThresholdRow| {
+        let (class, verdict) = if threshold.ok { ("kept", "kept") } else { ("missed", "MISSED") };
+        let (expression, value) = (escape(&threshold.expression), escape(&value(threshold)));
+        format!("<li class=\"{class}\">{expression}: {verdict}, {value}</li>\n")
+    };
+    let lines: String = report.thresholds.iter().map(line).collect();
+    format!("<h2>Limits that the run had to keep</h2>\n<ul class=\"limits\">\n{lines}</ul>\n")
+}
+
+/// A table of the latencies of each operation, and of all together if there are several.
+fn operations(report: &Report) -> String {
+    let cells = |latencies: &Latencies| {
+        let figures = latencies.latency_ms.as_ref();
+        let times = figures.map_or_else(Vec::new, |ms| vec![ms.p50, ms.p95, ms.p99, ms.max]);
+        std::iter::once(grouped(latencies.count)).chain(times.into_iter().map(narrative::time)).collect::<Vec<_>>()
+    };
+    let names = ["answers", "typical", "95 % within", "99 % within", "slowest"].map(str::to_owned);
+    let mut table = row("", names, "th");
+    for (name, latencies) in &report.by_operation {
+        table += &row(name, cells(latencies), "td");
+    }
+    if report.by_operation.len() > 1 {
+        table += &row("all", cells(&report.all_latencies()), "td");
+    }
+    format!("<table>\n{table}</table>\n")
+}
+
+/// A paragraph that links to the other files of the run.
+fn further_files(report: &Report) -> String {
+    let logs = if report.run.attached.is_empty() {
+        " <a href=\"node-1.log\">node-1.log</a> and its like are the nodes\u{2019} logs."
+    } else {
+        ""
+    };
+    format!(
+        "<p>More: <a href=\"#all\">the whole report</a> has each election with its votes, and each node. \
+         <a href=\"events.jsonl\">events.jsonl</a> has what the nodes did, moment by moment.{logs} \
+         <code>client dashboard</code> with this directory plays the run again.</p>\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::tests::fixed;
+
+    #[test]
+    fn the_page_is_self_contained_and_escapes_its_data() {
+        let mut report = fixed();
+        report.notes.push("a picture named </script><b>x</b>.png".to_owned());
+        let page = html(&report);
+        let without_namespace = page.replace("http://www.w3.org/2000/svg", "");
+        assert!(
+            !without_namespace.contains("http://") && !without_namespace.contains("https://"),
+            "a reference to the network"
+        );
+        assert!(page.contains("<h1>60 of 61 requests were answered correctly.</h1>"));
+        assert!(page.contains("50 clients sent pictures to be locked, on a cluster of 3 nodes"));
+        assert!(page.contains("<li class=\"missed\">success_rate&gt;=1: MISSED, 0.9836</li>"));
+        assert_eq!(page.matches("<script").count(), 1);
+        assert_eq!(page.matches("</script>").count(), 1, "text from outside ended the data element");
+        assert!(!page.contains("<b>x</b>.png</pre>") && page.contains("61"));
+        let start = page.find("id=\"report\">").unwrap() + "id=\"report\">".len();
+        let data = &page[start..start + page[start..].find("</script>").unwrap()];
+        let value: serde_json::Value = serde_json::from_str(data).unwrap();
+        assert_eq!(value["run"]["seed"], 42);
+    }
+}

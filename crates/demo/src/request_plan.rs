@@ -1,0 +1,145 @@
+//! Plans the run: the seed alone decides which client sends which operation and picture in each request. The request's id depends on the
+//! run, too.
+
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_client::Work;
+
+/// What the clients ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WorkMix {
+    /// Lock pictures.
+    Seal,
+    /// Label pictures.
+    Label,
+    /// Lock and label in turn.
+    Mix,
+    /// Lock pictures for named readers, who race for their views.
+    Share,
+}
+
+/// The inputs from which all requests of a run are derived.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub seed: u64,
+    /// Id of the run. It makes the request ids of two runs with the same seed differ, so that no node answers from its cache of the earlier
+    /// run.
+    pub run_id: String,
+    pub clients: u32,
+    pub requests_each: u32,
+    /// Which operations the requests ask for.
+    pub mix: WorkMix,
+    /// Number of pictures. All of them can be sealed.
+    pub pictures: usize,
+    /// Positions of the pictures that can be labelled, too.
+    pub labelled: Vec<usize>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Planned {
+    /// Number of the request in the run, from 0.
+    pub index: u64,
+    /// The client that sends it, from 0.
+    pub client: u32,
+    pub id: RequestId,
+    /// Position of the picture.
+    pub picture: usize,
+    /// The operation to ask for. Every label is different, so that the check notices an answer that belongs to another request.
+    pub work: Work,
+}
+
+impl Plan {
+    /// Number of requests in the run.
+    pub fn total(&self) -> u64 {
+        u64::from(self.clients) * u64::from(self.requests_each)
+    }
+
+    /// Returns the request with the number `turn` of `client`; both count from 0. Consecutive requests of the run belong to different
+    /// clients, so that in the open model all clients send at the same pace.
+    pub fn request(&self, client: u32, turn: u32) -> Planned {
+        let index = u64::from(turn) * u64::from(self.clients) + u64::from(client);
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(b"image-cloud demo request");
+        hasher.update(&self.seed.to_le_bytes());
+        hasher.update(&index.to_le_bytes());
+        let choice = hasher.finalize();
+        hasher.update(self.run_id.as_bytes());
+        let unique = hasher.finalize();
+        let mut id = [0; 16];
+        id.copy_from_slice(&unique.as_bytes()[..16]);
+        // Pick the picture by chance, so that no client and no node always gets the same one.
+        let number = u64::from_le_bytes(choice.as_bytes()[..8].try_into().expect("a slice of eight bytes has eight"));
+        let one_of = |count: usize| (number % count.max(1) as u64) as usize;
+        let labels = match self.mix {
+            // With `--op share` the clients follow `SharePlan`, and use only the id and the picture of this request.
+            WorkMix::Seal | WorkMix::Share => false,
+            WorkMix::Label => true,
+            WorkMix::Mix => !index.is_multiple_of(2),
+        };
+        let (picture, work) = match self.labelled.get(one_of(self.labelled.len())) {
+            Some(picture) if labels => {
+                let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
+                (*picture, Work::Label(Label { usernames, quota: index + 1 }))
+            }
+            _ => (one_of(self.pictures), Work::Seal(SealForm::Compact)),
+        };
+        Planned { index, client, id: RequestId(id), picture, work }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use image_cloud_base::protocol::job::Operation;
+
+    use super::*;
+
+    fn plan(seed: u64, run_id: &str) -> Plan {
+        let labelled = (0..8).collect();
+        Plan { seed, run_id: run_id.into(), clients: 5, requests_each: 40, mix: WorkMix::Mix, pictures: 8, labelled }
+    }
+
+    fn all(plan: &Plan) -> Vec<Planned> {
+        (0..plan.requests_each)
+            .flat_map(|turn| (0..plan.clients).map(move |client| plan.request(client, turn)))
+            .collect()
+    }
+
+    #[test]
+    fn runs_with_the_same_seed_have_the_same_plan_but_different_request_ids() {
+        let (first, second) = (all(&plan(7, "a")), all(&plan(7, "b")));
+        let ids: BTreeSet<_> = first.iter().chain(&second).map(|request| request.id).collect();
+        assert_eq!(ids.len(), 400, "an id of one run must not be answered from the cache of another");
+        for (left, right) in first.iter().zip(&second) {
+            assert_eq!(
+                (left.index, left.picture, left.work.operation()),
+                (right.index, right.picture, right.work.operation())
+            );
+        }
+        assert_eq!(first[3].id, all(&plan(7, "a"))[3].id);
+    }
+
+    #[test]
+    fn requests_are_numbered_without_gaps_and_use_every_picture_and_operation() {
+        let requests = all(&plan(7, "a"));
+        let indices: Vec<_> = requests.iter().map(|request| request.index).collect();
+        assert_eq!(indices, (0..200).collect::<Vec<_>>());
+        let pictures: BTreeSet<_> = requests.iter().map(|request| request.picture).collect();
+        assert_eq!(pictures.len(), 8);
+        assert_eq!(requests.iter().filter(|request| request.work.operation() == Operation::Seal).count(), 100);
+    }
+
+    #[test]
+    fn only_suitable_pictures_are_labelled_and_all_are_sealed() {
+        let pictures = |labelled: &[usize], operation| -> BTreeSet<usize> {
+            let requests = all(&Plan { labelled: labelled.to_vec(), ..plan(7, "a") });
+            let of_these = requests.iter().filter(|request| request.work.operation() == operation);
+            of_these.map(|request| request.picture).collect()
+        };
+        assert_eq!(pictures(&[1, 4], Operation::Label), [1, 4].into());
+        assert_eq!(pictures(&[1, 4], Operation::Seal), (0..8).collect());
+        assert_eq!(pictures(&[], Operation::Label), [].into());
+    }
+}

@@ -1,0 +1,133 @@
+//! The run directory: its name, its files, and the link `runs/latest`.
+
+use std::fmt::Write;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use image_cloud_base::protocol::event::Event;
+
+use crate::record::Record;
+use crate::report::{Report, hdr, html, json, svg, text};
+use crate::statistics::Statistics;
+
+/// Parent of the run directories that the user does not choose.
+const RUNS: &str = "runs";
+
+/// The files of every report, complete or partial, in the order in which the report lists them.
+pub const FILES: [&str; 7] =
+    ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
+
+/// The id of a run: the time when it began (UTC), and four digits that distinguish runs of the same second.
+pub fn run_id(unix_ms: u64, process: u32) -> String {
+    let digest = blake3::hash(format!("{unix_ms} {process}").as_bytes()).to_hex();
+    let (year, month, day) = civil_from_days(unix_ms / 86_400_000);
+    let seconds = unix_ms / 1000 % 86_400;
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{}", &digest[..4])
+}
+
+/// Converts days since 1970 to a date of the Gregorian calendar, with an algorithm from Howard Hinnant's "chrono-compatible low-level date
+/// algorithms".
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
+    let shifted = days + 719_468;
+    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let shifted_month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
+    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
+    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
+}
+
+/// Makes the directory of a run: the one that the user named, or a new one under `runs/`.
+///
+/// # Errors
+/// The directory cannot be made. The error names it, and the flag that chooses another.
+pub fn create(chosen: Option<&Path>, run_id: &str) -> Result<PathBuf> {
+    let directory = chosen.map_or_else(|| Path::new(RUNS).join(run_id), Path::to_path_buf);
+    fs::create_dir_all(&directory).with_context(|| {
+        format!("cannot make the run directory {}; choose another with --out DIR", directory.display())
+    })?;
+    Ok(directory)
+}
+
+/// Points `runs/latest` at a run. Call this only after the report is written, so that failed runs, tours and lessons leave the link at the
+/// last report.
+pub fn update_latest_link(run_id: &str) {
+    point_latest(Path::new(RUNS), run_id);
+}
+
+/// Replaces the link in one step, so that it exists at any time. On a file system without links there is only a warning.
+fn point_latest(runs: &Path, run_id: &str) {
+    let fresh = runs.join(format!(".latest-{run_id}"));
+    let made = std::os::unix::fs::symlink(run_id, &fresh).and_then(|()| fs::rename(&fresh, runs.join("latest")));
+    if let Err(error) = made {
+        log::warn!("cannot point {}/latest at this run: {error}", runs.display());
+        let _ = fs::remove_file(fresh);
+    }
+}
+
+/// Writes all files of the report.
+///
+/// # Errors
+/// A file cannot be written. The error names it.
+pub fn write(
+    directory: &Path,
+    report: &Report,
+    statistics: &Statistics,
+    records: &[Record],
+    events: &[Event],
+) -> Result<()> {
+    let hlog = hdr::hlog(records, report.run.started_unix_ms).map_err(anyhow::Error::msg).context("run.hlog")?;
+    let mut lines = String::new();
+    for event in events {
+        writeln!(lines, "{}", serde_json::to_string(event)?)?;
+    }
+    let contents: [Vec<u8>; FILES.len()] = [
+        html::html(report).into(),
+        text::page(report).into(),
+        json::json(report).into(),
+        svg::picture(report).into(),
+        hdr::hgrm(&statistics.all).into(),
+        hlog,
+        lines.into(),
+    ];
+    for (name, content) in FILES.iter().zip(contents) {
+        let path = directory.join(name);
+        if let Err(error) = fs::write(&path, content) {
+            // Remove the incomplete file, or it would look like a damaged run.
+            let _ = fs::remove_file(&path);
+            return Err(error).with_context(|| {
+                format!("cannot write {}: the result above is all that is left of the run", path.display())
+            });
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_id_begins_with_the_start_time_in_utc() {
+        let time_of = |unix_ms| run_id(unix_ms, 1)[..15].to_owned();
+        assert_eq!(time_of(0), "19700101-000000");
+        assert_eq!(time_of(951_782_399_000), "20000228-235959");
+        assert_eq!(time_of(951_782_400_000), "20000229-000000");
+        assert_eq!(time_of(1_795_230_886_000), "20261121-031446");
+        assert_ne!(run_id(0, 1), run_id(0, 2));
+    }
+
+    #[test]
+    fn latest_points_at_the_last_run_and_moves() {
+        let runs = tempfile::tempdir().unwrap();
+        for id in ["a", "b"] {
+            fs::create_dir(runs.path().join(id)).unwrap();
+            point_latest(runs.path(), id);
+            assert_eq!(fs::read_link(runs.path().join("latest")).unwrap(), Path::new(id));
+        }
+        assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link stays");
+    }
+}

@@ -1,0 +1,102 @@
+//! `demo tour`: the story of a locked photograph on a real cluster, step by step. It prints only what the cluster answered, and fails if an
+//! answer is not the expected one.
+
+mod p2p_steps;
+mod steps;
+mod transcript;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use image_cloud_base::config::FailureNumbers;
+use image_cloud_base::time::unix_millis;
+use image_cloud_client::Cluster;
+use image_cloud_client::keystore::KeyStore;
+
+use crate::cluster::{ClusterError, ClusterPlan, Echo, OwnCluster};
+use crate::observer::{Observer, Snapshot};
+use crate::{interrupt, run_directory, terminal};
+use steps::Stage;
+use transcript::Story;
+
+const NODES: u16 = 3;
+const UNAVAILABLE: u8 = 4;
+/// Directory for the keys of the people in the story. It lies in the cluster's own directory, and is removed with it.
+const KEYS_DIRECTORY: &str = "keys";
+
+/// What becomes of one locked photograph: three readers, counted views and a coordinator that is killed, with the pictures
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  demo tour                    the pictures and index.html go to runs/TIME-ID
+  demo tour --out /tmp/tour
+
+In a terminal the cluster then stays, with a page of alice's pictures, until Ctrl-C.
+
+Exit codes: 0 everything was as told, 1 it was not, 4 no cluster, 130 (Ctrl-C) or 143 (SIGTERM) interrupted.")]
+pub struct Arguments {
+    /// Directory of the pictures and of index.html. Default: runs/TIME-ID.
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
+    /// Seed of the photograph.
+    #[arg(long, default_value_t = 1, value_name = "SEED")]
+    pub seed: u64,
+}
+
+/// Tells the story. It needs a tokio runtime.
+pub async fn run(arguments: Arguments) -> ExitCode {
+    match tell_story(&arguments).await {
+        Ok(code) => ExitCode::from(code),
+        Err(error) => {
+            eprintln!("demo tour: {error:#}");
+            ExitCode::from(if error.is::<ClusterError>() { UNAVAILABLE } else { 1 })
+        }
+    }
+}
+
+async fn tell_story(arguments: &Arguments) -> Result<u8> {
+    let signals = interrupt::listen().context("cannot listen to Ctrl-C")?;
+    let run_id = run_directory::run_id(unix_millis(), std::process::id());
+    let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
+    let mut story = Story::new(&directory);
+    // However the story ends, dropping `stage` ends the cluster.
+    let mut stage = prepare_stage(arguments, &run_id, &directory, &mut story)?;
+    let result = match signals.run_until_interrupted(stage.perform(arguments.seed)).await {
+        Ok(result) => result.with_context(|| stage.story.place()),
+        Err(signal) => return Ok(signal.exit_code()),
+    };
+    let page = stage.story.finish(result.as_ref().err().map(|error| format!("{error:#}")).as_deref())?;
+    let alice = result?;
+    terminal::print(&format!("\nEverything was as told. The story with its pictures: {}\n", page.display()));
+    if terminal::is_watched()
+        && let Ok(ended) = signals.run_until_interrupted(stage.stay(alice)).await
+    {
+        ended?;
+    }
+    Ok(0)
+}
+
+/// Starts the cluster of the tour.
+fn prepare_stage<'a>(arguments: &Arguments, run_id: &str, directory: &Path, story: &'a mut Story) -> Result<Stage<'a>> {
+    let plan = ClusterPlan {
+        nodes: NODES,
+        workers: 1,
+        failures: FailureNumbers { random: false, ..FailureNumbers::default() },
+        seed: arguments.seed,
+        run_id: run_id.to_owned(),
+        logs: directory.to_owned(),
+        echo: Echo::Off,
+    };
+    let own = OwnCluster::start(&plan)?;
+    let settings = own.client_settings(arguments.seed);
+    let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
+    let observer = Observer::new(settings).context("cannot set up the client")?;
+    let keys = KeyStore::open(&own.directory().join(KEYS_DIRECTORY))?;
+    Ok(Stage::new(own, cluster, observer, keys, story))
+}
+
+/// Waits until every node is Active and one of them is the coordinator.
+async fn until_settled(own: &mut OwnCluster, observer: &Observer) -> Result<Snapshot> {
+    Ok(observer.until_settled(usize::from(NODES), |_| own.check()).await?)
+}

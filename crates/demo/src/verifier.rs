@@ -1,0 +1,289 @@
+//! Checks the answers in worker threads, after their latency was measured: reads labels back, opens seals, and compares the originals byte
+//! for byte.
+//!
+//! The queue of the workers has a limit in bytes. If an answer finds it full, its client waits before it sends the next request, and this
+//! wait is counted.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use image_cloud_base::time::now;
+use image_cloud_client::Work;
+use image_cloud_image::{DataKey, Limits, unseal_with};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use crate::images::Picture;
+
+/// Which answers are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verify {
+    /// All of them.
+    All,
+    /// None of them.
+    None,
+    /// About this many, spread evenly over the run.
+    Sample(u64),
+}
+
+impl Verify {
+    /// Whether to check the answer to the request with this number. `total` is the number of requests in the run.
+    pub fn includes(self, index: u64, total: u64) -> bool {
+        match self {
+            Verify::All => true,
+            Verify::None => false,
+            Verify::Sample(wanted) if wanted >= total => true,
+            // True where index * wanted / total steps up: exactly `wanted` times, evenly spread.
+            Verify::Sample(wanted) => {
+                let steps = |number: u64| u128::from(number) * u128::from(wanted) / u128::from(total);
+                steps(index + 1) > steps(index)
+            }
+        }
+    }
+}
+
+impl std::str::FromStr for Verify {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "all" => Ok(Verify::All),
+            "none" | "0" => Ok(Verify::None),
+            number => number
+                .parse()
+                .map(Verify::Sample)
+                .map_err(|_| format!("\"{text}\" is not all, none or a number of answers to check")),
+        }
+    }
+}
+
+impl std::fmt::Display for Verify {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Verify::All => formatter.pad("all"),
+            Verify::None => formatter.pad("none"),
+            Verify::Sample(count) => formatter.pad(&count.to_string()),
+        }
+    }
+}
+
+/// Memory for answers that wait for their check, in KiB. A larger answer waits until the queue is empty.
+const QUEUE_KIB: u32 = 256 * 1024;
+/// How many answers may wait for their check.
+const QUEUE_LENGTH: usize = 256;
+
+/// Decides whether an answer is right.
+pub trait Checker: Send + Sync + 'static {
+    /// # Errors
+    /// The answer is wrong. The error says why, in one line.
+    fn check(&self, work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String>;
+
+    /// Checks that a released key opens the sealed picture, and that the original comes out.
+    ///
+    /// # Errors
+    /// The key does not open the picture, or another original comes out. The error says why, in one line.
+    fn opens(&self, key: &DataKey, picture: &Picture, sealed: &[u8]) -> Result<(), String> {
+        let opened = unseal_with(sealed, key, &Limits::default());
+        same_bytes(&opened.map_err(|error| format!("the key does not open the picture: {error}"))?, &picture.bytes)
+    }
+}
+
+/// An answer to check.
+#[derive(Debug)]
+pub struct Check {
+    /// Number of the request.
+    pub index: u64,
+    /// The operation that was requested.
+    pub work: Work,
+    /// The picture that was sent.
+    pub picture: Picture,
+    pub answer: Bytes,
+    /// The key that a reader got for the picture. If there is one, the check opens the picture with it.
+    pub key: Option<DataKey>,
+}
+
+/// The results of the checks.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// Number of answers that were checked.
+    pub checked: u64,
+    /// The wrong answers: the number of the request, and what was wrong.
+    pub wrong: Vec<(u64, String)>,
+    /// Time that the workers spent on checks.
+    pub work: Duration,
+}
+
+type Queued = (Check, OwnedSemaphorePermit);
+
+/// Passes answers to the workers. All clones share one queue.
+#[derive(Clone, Debug)]
+pub struct Queue {
+    sender: mpsc::Sender<Queued>,
+    memory: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+pub struct Workers {
+    threads: Vec<JoinHandle<Findings>>,
+}
+
+/// Starts `count` workers.
+///
+/// # Errors
+/// The system cannot start a thread.
+pub fn start(checker: Arc<dyn Checker>, count: usize) -> std::io::Result<(Queue, Workers)> {
+    let (sender, receiver) = mpsc::channel::<Queued>(QUEUE_LENGTH);
+    let receiver = Arc::new(Mutex::new(receiver));
+    let threads = (0..count)
+        .map(|number| {
+            let (checker, receiver) = (checker.clone(), receiver.clone());
+            std::thread::Builder::new()
+                .name(format!("check-{}", number + 1))
+                .spawn(move || check_all(checker.as_ref(), &receiver))
+        })
+        .collect::<Result<_, _>>()?;
+    Ok((Queue { sender, memory: Arc::new(Semaphore::new(QUEUE_KIB as usize)) }, Workers { threads }))
+}
+
+fn check_all(checker: &dyn Checker, receiver: &Mutex<mpsc::Receiver<Queued>>) -> Findings {
+    let mut findings = Findings::default();
+    loop {
+        // Only one worker at a time waits at the queue. The others wait for the lock, which has the same effect.
+        let next = receiver.lock().blocking_recv();
+        let Some((check, _memory)) = next else { return findings };
+        let begin = now();
+        // An answer on which the check panics is a wrong answer. Catch the panic, or the worker's earlier findings would be lost.
+        let run_check = || match &check.key {
+            Some(key) => checker.opens(key, &check.picture, &check.answer),
+            None => checker.check(&check.work, &check.picture, &check.answer),
+        };
+        let verdict = catch_unwind(AssertUnwindSafe(run_check))
+            .unwrap_or_else(|_| Err("the check panicked on this answer".to_owned()));
+        findings.work += now().since(begin);
+        findings.checked += 1;
+        if let Err(why) = verdict {
+            findings.wrong.push((check.index, why));
+        }
+    }
+}
+
+impl Queue {
+    /// Passes an answer to the workers. Returns how long the caller had to wait because they were behind.
+    pub async fn submit(&self, check: Check) -> Duration {
+        let begin = now();
+        let size_kib = (check.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(QUEUE_KIB)) as u32;
+        if let Ok(memory) = self.memory.clone().acquire_many_owned(size_kib).await {
+            // The workers end only when all queue handles are gone. This one exists, so the send cannot fail.
+            let _ = self.sender.send((check, memory)).await;
+        }
+        now().since(begin)
+    }
+}
+
+impl Workers {
+    /// Waits until the queue is empty, and adds up the findings of all workers. It returns only after every [`Queue`] was dropped.
+    pub fn finish(self) -> Findings {
+        let mut all = Findings::default();
+        for thread in self.threads {
+            match thread.join() {
+                Ok(findings) => {
+                    all.checked += findings.checked;
+                    all.wrong.extend(findings.wrong);
+                    all.work += findings.work;
+                }
+                // Panics of checks are caught, so this is a bug in the loop around them.
+                Err(_) => log::error!("a checking worker panicked; its findings are lost"),
+            }
+        }
+        all.wrong.sort();
+        all
+    }
+}
+
+/// Compares an opened original with the picture that was sent.
+///
+/// # Errors
+/// The two differ. The error names the first different byte.
+pub fn same_bytes(opened: &[u8], original: &[u8]) -> Result<(), String> {
+    if opened == original {
+        return Ok(());
+    }
+    let equal = opened.iter().zip(original).take_while(|(left, right)| left == right).count();
+    Err(format!(
+        "the opened original differs from the picture that was sent at byte {equal} ({} bytes instead of {})",
+        opened.len(),
+        original.len()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::job::SealForm;
+
+    use super::*;
+
+    /// Accepts an answer if it is the picture itself.
+    struct SameBytes;
+
+    impl Checker for SameBytes {
+        fn check(&self, _work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String> {
+            same_bytes(answer, &picture.bytes)
+        }
+    }
+
+    fn check(index: u64, answer: Bytes) -> Check {
+        let bytes = Bytes::from_static(b"the original");
+        let picture = Picture { name: "a.png".into(), format: "png", size: (1, 1), takes_label: false, bytes };
+        Check { index, work: Work::Seal(SealForm::Compact), picture, answer, key: None }
+    }
+
+    #[tokio::test]
+    async fn a_flipped_bit_is_reported_with_its_position() {
+        let (queue, workers) = start(Arc::new(SameBytes), 2).unwrap();
+        queue.submit(check(1, Bytes::from_static(b"the original"))).await;
+        queue.submit(check(2, Bytes::from_static(b"the originam"))).await;
+        queue.submit(check(3, Bytes::from_static(b"the"))).await;
+        drop(queue);
+        let findings = workers.finish();
+        assert_eq!(findings.checked, 3);
+        assert_eq!(findings.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [2, 3]);
+        assert!(findings.wrong[0].1.contains("at byte 11"), "{}", findings.wrong[0].1);
+        assert!(findings.wrong[1].1.contains("3 bytes instead of 12"), "{}", findings.wrong[1].1);
+    }
+
+    /// Panics on one particular answer.
+    struct PanickingChecker;
+
+    impl Checker for PanickingChecker {
+        fn check(&self, _work: &Work, _picture: &Picture, answer: &[u8]) -> Result<(), String> {
+            if answer == b"poison" { panic!("as a decoder may") } else { Err("wrong".to_owned()) }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_a_check_counts_as_a_wrong_answer_and_keeps_the_other_findings() {
+        let (queue, workers) = start(Arc::new(PanickingChecker), 1).unwrap();
+        for (index, answer) in [(1, &b"a"[..]), (2, b"poison"), (3, b"b")] {
+            queue.submit(check(index, Bytes::from_static(answer))).await;
+        }
+        drop(queue);
+        let findings = workers.finish();
+        assert_eq!(findings.checked, 3);
+        assert_eq!(findings.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [1, 2, 3]);
+        assert!(findings.wrong[1].1.contains("panicked"), "{}", findings.wrong[1].1);
+    }
+
+    #[tokio::test]
+    async fn answers_larger_than_the_queue_pass_one_at_a_time() {
+        let (queue, workers) = start(Arc::new(SameBytes), 1).unwrap();
+        let large = Bytes::from(vec![0; (QUEUE_KIB as usize + 1) << 10]);
+        for index in 0..3 {
+            queue.submit(check(index, large.clone())).await;
+        }
+        drop(queue);
+        assert_eq!(workers.finish().checked, 3);
+    }
+}

@@ -1,0 +1,121 @@
+//! `cloud-node init`: the secrets of a cluster on several machines, and what to do with them.
+
+use std::fmt::Write;
+use std::path::Path;
+
+use image_cloud_base::config::secrets::NODE_YEARS;
+use image_cloud_base::config::secrets::bundles::{self, Bundles, Occasion};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+
+use super::error::NodeError;
+
+/// Makes the bundles in `out`. Returns the text for the operator: what was made, and what to copy where.
+///
+/// # Errors
+/// They cannot be made.
+pub fn init(config: &ClusterConfig, out: &Path, occasion: Occasion) -> Result<String, NodeError> {
+    if let Some(node) = config.nodes.iter().find(|node| node.http.is_unspecified()) {
+        return Err(NodeError::FoundNowhere { address: node.http.clone() });
+    }
+    let bundles = bundles::make(out, &config.nodes, occasion)?;
+    Ok(instructions(config, &bundles, occasion))
+}
+
+/// Makes a bundle for one more node of the cluster whose secrets are in `out`. Returns the text for the operator.
+///
+/// # Errors
+/// It cannot be made.
+pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
+    let bundles = bundles::make(out, std::slice::from_ref(node), Occasion::Add)?;
+    let (id, http) = (node.id, &node.http);
+    let path = bundles.nodes.first().map(|(_, path)| path.clone()).unwrap_or_default();
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    Ok(format!(
+        "Made the bundle of node {id}, for {http}, valid for {NODE_YEARS} years. Copy {} to its machine, and nowhere else, with the others' \
+         cluster.toml beside it, and there:\n  \
+         cloud-node {id} --listen {http} --secrets {name} --join\n\
+         Then let it in, from here:\n  \
+         client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token members add {id} {http}\n\
+         (or `members replace {id} {http}` if it takes the place of the node {id} that there is)\n",
+        path.display(),
+        operator = bundles.operator.display(),
+    ))
+}
+
+fn instructions(config: &ClusterConfig, bundles: &Bundles, occasion: Occasion) -> String {
+    let mut text = String::new();
+    let mut line = |words: String| {
+        let _ = writeln!(text, "{words}");
+    };
+    let operator = bundles.operator.display();
+    match occasion {
+        Occasion::Create => line(format!("Made the secrets of a new cluster of {} nodes.", bundles.nodes.len())),
+        Occasion::Renew | Occasion::Add => line(format!(
+            "Made new certificates for {} nodes; cluster key, authority and admin token are the same as before.",
+            bundles.nodes.len()
+        )),
+    }
+    line(format!("The certificates are valid for {NODE_YEARS} years; after that: cloud-node init --renew.\n"));
+    line(
+        "Copy each directory to its machine, and nowhere else; its mode stays 0700, that of the files 0600:".to_owned(),
+    );
+    for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {
+        line(format!(
+            "  {}  to the machine of node {id} ({}), there: cloud-node {id} --secrets {}",
+            path.display(),
+            node.http.host(),
+            path.file_name().unwrap_or_default().to_string_lossy()
+        ));
+    }
+    line(
+        "\nCopy the configuration, the same for all, to each machine too, as cluster.toml beside that directory."
+            .to_owned(),
+    );
+    line(format!("{operator} stays with you: with its ca.key new nodes can be let in."));
+    line(format!(
+        "Clients need two of its files: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token status"
+    ));
+    if let Some(warning) = config.warning_of_size() {
+        line(format!("\nBeware: {warning}."));
+    }
+    let loopback = config.nodes.iter().filter(|node| node.http.is_loopback());
+    let loopback: Vec<String> = loopback.map(|node| node.id.to_string()).collect();
+    if !loopback.is_empty() {
+        line(format!(
+            "\nBeware: the configuration has loopback addresses for node {}, which other machines cannot reach. Write the real ones \
+             there and run this again with --renew: they stand in the certificates.",
+            loopback.join(", ")
+        ));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_instructions_say_what_to_copy_where() {
+        let home = tempfile::tempdir().unwrap();
+        let out = home.path().join("secrets");
+        let text = init(&ClusterConfig::default(), &out, Occasion::Create).unwrap();
+        for word in
+            ["node-1  to the machine of node 1", "--secrets node-3", "operator stays with you", "5 years", "loopback"]
+        {
+            assert!(text.contains(word), "{word:?} is missing in {text}");
+        }
+        let text = init(&ClusterConfig::default(), &out, Occasion::Renew).unwrap();
+        assert!(text.contains("new certificates"), "{text}");
+
+        let four =
+            ConfiguredNode { id: image_cloud_base::id::NodeId(4), http: "10.0.0.4:8001".parse().unwrap(), peer: None };
+        let before = std::fs::read(out.join("node-1/node-1.pem")).unwrap();
+        let text = add(&four, &out).unwrap();
+        for word in ["secrets/node-4", "--listen 10.0.0.4:8001 --secrets node-4 --join", "members add 4 10.0.0.4:8001"]
+        {
+            assert!(text.contains(word), "{word:?} is missing in {text}");
+        }
+        assert!(image_cloud_base::config::secrets::of_bundle(&out.join("node-4"), four.id).is_ok());
+        assert_eq!(std::fs::read(out.join("node-1/node-1.pem")).unwrap(), before, "the others keep theirs");
+    }
+}

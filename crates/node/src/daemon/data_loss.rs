@@ -1,0 +1,60 @@
+//! Handles lost data. A node with an older copy of its own data keeps out of the cluster. If too few members for a majority have kept their
+//! data, each node that sees it tells the operator what to do.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::frame::Refusal;
+use image_cloud_base::protocol::membership::without_majority;
+use image_cloud_base::protocol::status::OldCopy;
+use image_cloud_core::election;
+
+use crate::actor::node_core::CoreInput;
+use crate::admin::data_dir::DataDir;
+use crate::services::Node;
+use crate::state::quorum::lost_majority;
+
+/// How often [`watch_majority`] checks.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Waits until this node knows that its data is an older copy. Its leader says so, or an earlier run has recorded it. Then this records it
+/// on disk, because another leader would not know, and ends Raft, so that the node neither votes nor appends entries.
+pub async fn stop_if_old_copy(directory: &DataDir, node: &Node) -> Infallible {
+    let mut own_status = node.membership.links.own_status();
+    let told = own_status.wait_for(|status| status.old_copy().is_some()).await;
+    if let Some(old_copy) = told.ok().and_then(|status| status.old_copy()) {
+        let caller = directory.member();
+        if let Err(error) = directory.mark_old_copy(old_copy) {
+            log::error!(
+                "node {}: it will not know after a restart that its data is an older copy: {error}",
+                caller.node
+            );
+        }
+        node.ledger.raft.shutdown().await;
+        let OldCopy { has, had } = old_copy;
+        let why = Refusal::OldCopy { caller, has, had }.to_string();
+        // A closed mailbox means that the node is stopping anyway.
+        let _ = node.actor.send(CoreInput::Election(election::Input::OldCopy { why })).await;
+    }
+    std::future::pending().await
+}
+
+/// Tells the operator when too few members for a majority have kept their data. Two checks in a row must agree, because a member that was
+/// away may still be learning of the others' new incarnations.
+pub async fn watch_majority(node: &Node) -> Infallible {
+    let shared = &node.shared;
+    let (mut previous, mut reported) = (Vec::new(), Vec::new());
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        let nodes = lost_majority(&node.membership.links, &node.ledger.raft, shared);
+        if nodes == previous && nodes != reported {
+            if !nodes.is_empty() {
+                let text = without_majority(&nodes, shared.node());
+                shared.record(log::Level::Error, EventKind::Alarm { text });
+            }
+            reported.clone_from(&nodes);
+        }
+        previous = nodes;
+    }
+}

@@ -1,0 +1,127 @@
+//! Refusals as `application/problem+json`.
+
+use std::fmt;
+use std::time::Duration;
+
+use actix_web::error::{JsonPayloadError, PayloadError, QueryPayloadError};
+use actix_web::http::StatusCode;
+use actix_web::http::header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use actix_web::{HttpRequest, HttpResponse, ResponseError};
+use image_cloud_base::identity::SCHEME;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+
+/// A [`Problem`] as an answer of actix-web.
+#[derive(Debug)]
+pub struct Refusal(pub Problem);
+
+impl Refusal {
+    pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
+        Refusal(Problem::new(code, detail))
+    }
+}
+
+impl From<Problem> for Refusal {
+    fn from(problem: Problem) -> Self {
+        Refusal(problem)
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(formatter)
+    }
+}
+
+impl ResponseError for Refusal {
+    fn status_code(&self) -> StatusCode {
+        StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+
+    fn error_response(&self) -> HttpResponse {
+        let mut response = HttpResponse::build(self.status_code());
+        response.insert_header((CONTENT_TYPE, "application/problem+json"));
+        if let Some(milliseconds) = self.0.retry_after_ms {
+            response.insert_header((RETRY_AFTER, milliseconds.div_ceil(1000).to_string()));
+        }
+        if self.0.code == ProblemCode::Unauthorized {
+            response.insert_header((WWW_AUTHENTICATE, "Bearer"));
+            // This makes a browser ask for a name and a password. It then sends them with each later call, also for the streams of its
+            // pages.
+            response.append_header((WWW_AUTHENTICATE, "Basic realm=\"Image Cloud: the admin token is the password\""));
+        }
+        if self.0.code == ProblemCode::SignatureRefused {
+            response.insert_header((WWW_AUTHENTICATE, SCHEME));
+        }
+        response.body(serde_json::to_vec(&self.0).unwrap_or_default())
+    }
+}
+
+/// Redirects a request that only the leader can do: `Location` and the detail name its URL at the leader. `there` returns where the caller
+/// finds the leader. None if the refusal names no leader.
+pub fn redirection(
+    Refusal(problem): &Refusal,
+    request: &HttpRequest,
+    there: impl Fn(String) -> String,
+) -> Option<HttpResponse> {
+    let known = problem.leader.as_ref()?;
+    let leader = there(known.clone());
+    let there = format!("{leader}{}", request.uri());
+    let problem = Problem { detail: problem.detail.replace(known, &there), leader: Some(leader), ..problem.clone() };
+    let mut response = Refusal(problem).error_response();
+    response.headers_mut().insert(LOCATION, HeaderValue::from_str(&there).ok()?);
+    Some(response)
+}
+
+/// The refusal of a body that is not the JSON that the route takes.
+pub fn bad_json(error: JsonPayloadError, _request: &HttpRequest) -> actix_web::Error {
+    let code = match error {
+        JsonPayloadError::OverflowKnownLength { .. } | JsonPayloadError::Overflow { .. } => ProblemCode::TooLarge,
+        _ => ProblemCode::BadRequest,
+    };
+    let reason = match &error {
+        JsonPayloadError::Deserialize(reason) => reason.to_string(),
+        other => other.to_string(),
+    };
+    Refusal::new(code, format!("the body is not what this route takes: {reason}")).into()
+}
+
+/// The refusal of a query string that the route does not take.
+pub fn bad_query(error: QueryPayloadError, request: &HttpRequest) -> actix_web::Error {
+    let reason = match &error {
+        QueryPayloadError::Deserialize(reason) => reason.to_string(),
+        other => other.to_string(),
+    };
+    Refusal::new(ProblemCode::BadRequest, format!("the query of {} is not right: {reason}", request.path())).into()
+}
+
+/// The refusal of a body that is too large for the route, or broke off.
+pub fn bad_body(error: &PayloadError, limit: usize) -> Refusal {
+    match error {
+        PayloadError::Overflow => {
+            let detail = format!("the body has more than the {limit} bytes that this route takes");
+            let mut refusal = Refusal::new(ProblemCode::TooLarge, detail);
+            refusal.0.have = Some(limit as u64);
+            refusal
+        }
+        other => Refusal::new(ProblemCode::BadRequest, format!("the upload broke off: {other}")),
+    }
+}
+
+/// The refusal of a body that did not arrive in time.
+pub fn too_slow(limit: Duration) -> Refusal {
+    let detail = format!("the upload took longer than {} s (http.upload_s)", limit.as_secs_f64());
+    Refusal::new(ProblemCode::TooSlow, detail)
+}
+
+pub async fn no_such_route(request: HttpRequest) -> Result<HttpResponse, Refusal> {
+    let detail =
+        format!("there is no {} {}; GET {} lists the routes", request.method(), request.path(), route::OPENAPI);
+    Err(Refusal::new(ProblemCode::NotFound, detail))
+}
+
+pub async fn no_such_method(request: HttpRequest) -> Result<HttpResponse, Refusal> {
+    let detail =
+        format!("{} does not take {}; GET {} lists the routes", request.path(), request.method(), route::OPENAPI);
+    Err(Refusal::new(ProblemCode::MethodNotAllowed, detail))
+}

@@ -1,0 +1,43 @@
+//! The end of the node's log, for people.
+
+use actix_web::{HttpResponse, web};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::log_tail::{ENTRIES_LIMIT, LogEnd};
+use image_cloud_base::protocol::problem::ProblemCode;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::error::Refusal;
+use super::openapi_errors::OfQueries;
+use crate::services::Node;
+
+/// Entries in one answer, if the query names no other number.
+const ENTRIES_DEFAULT: usize = 20;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct LogQuery {
+    /// How many entries at most; 20 without it.
+    #[param(minimum = 1, maximum = 1000)]
+    last: Option<usize>,
+    /// Also entries that only let the ledger's time go on.
+    #[serde(default)]
+    all: bool,
+}
+
+/// What the last entries of this node's log do
+///
+/// They may be of no majority yet: `commit` says how many are committed. Which people and pictures an entry is about stays hidden.
+#[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster",
+    responses((status = 200, description = "The last entries, the oldest first", body = LogEnd), OfQueries))]
+pub async fn log(node: web::Data<Node>, query: web::Query<LogQuery>) -> Result<HttpResponse, Refusal> {
+    let last = query.last.unwrap_or(ENTRIES_DEFAULT);
+    if last == 0 || last > ENTRIES_LIMIT {
+        let detail = format!("last={last}: an answer has 1 to {ENTRIES_LIMIT} entries");
+        return Err(Refusal::new(ProblemCode::BadRequest, detail));
+    }
+    let end = node.ledger.raft.last_entries(last, query.all).await;
+    let end = end.map_err(|error| Refusal::new(ProblemCode::Internal, format!("the log cannot be read: {error}")))?;
+    Ok(HttpResponse::Ok().json(end))
+}

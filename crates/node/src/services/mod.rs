@@ -1,0 +1,22 @@
+//! One running node: thin actors around the pure cores, and the services that HTTP and other nodes call.
+
+pub mod backup;
+mod blobs;
+mod health_warnings;
+mod inbox;
+mod ledger;
+mod members;
+mod node;
+mod rights;
+mod share_links;
+mod signer;
+mod users;
+
+pub use blobs::{Arriving, KeptPictures, KeptStore, Turn, refused};
+pub use health_warnings::warnings;
+pub use ledger::{Found, HELD_REQUEST_PERMITS, LedgerAccess, Question};
+pub use members::MembershipService;
+pub use node::{Limits, LinkPlace, Need, Node};
+pub use rights::RightsDesk;
+pub use signer::{Authenticated, Claim, SignedHeader};
+pub use users::WhichUsers;

@@ -1,0 +1,262 @@
+//! Rights to images. This node checks signatures, opens wraps and encrypts image keys to users. It sends changes to the leader, as the log
+//! must order them.
+//!
+//! # Attacks and defences
+//!
+//! `core/ledger/` defends against replayed requests, expired wraps and wrong clocks. The other attacks:
+//!
+//! | attack | defence |
+//! |---|---|
+//! | using a signature for another route, body, time or cluster | The signature covers all of them. Off loopback, a signature opens only the routes for users, never the key-value store. |
+//! | endless headers and grants, to fill the ledger | A header must open under the cluster's key. The records of one owner may take 64 MiB; after that, only commands that take rights away are done. |
+//! | endless `burn`, `revoke` and returned leases, which a full ledger still accepts | They need an image that has a record. A command that changes nothing leaves no audit entry, and a user may return views 64 times for each image. |
+//! | endless copies of an old signature, as each would cost a log entry | A signature that is more than ten minutes away from the cluster's date is refused before it is proposed. |
+//! | guessing invitations, to write into the log or to learn names | The node checks the invitation before it proposes the registration. `apply` checks the invitation before the name. |
+//!
+//! There is no defence against an owner, a node, anybody who reads the cluster's key, or what a user's own machine does with leases and
+//! opened pictures. A node could also rewrite a whole audit chain so that its links fit together again. Only an owner who has noted an
+//! earlier link can notice that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
+use image_cloud_base::identity::{self, ClusterReader, Released, SealedFor};
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::ledger::{Answer, Caller, Done, RefusedWhy, Request, Write};
+use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::rights::{ImageAction, ImageCommand, ImageRecord, WrapTerms, check_rights};
+use image_cloud_base::protocol::sharing::{
+    HeaderAnswer, HeaderRequest, Images, Look, OwnedImage, OwnersLook, RightsAnswer,
+};
+use image_cloud_base::protocol::user::{Date, User, UserKeys, reader};
+use image_cloud_base::units::format::{duration, size};
+use image_cloud_image::{DataKey, Format, Header, ImageNonce, Terms, Wrap};
+
+use super::blobs::KeptPictures;
+use super::ledger::LedgerAccess;
+use super::signer::{Authenticated, SignedHeader};
+use crate::jobs::{Tools, random_bytes};
+use crate::raft::Written;
+
+/// The most images in one answer.
+const IMAGES_LIMIT: usize = 200;
+
+/// The most audit entries in one answer.
+const AUDIT_LIMIT: usize = 1000;
+
+/// The longest lease: a year.
+const LONGEST_LEASE: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Users and their rights to images, at this node. Clones share it.
+#[derive(Clone)]
+pub struct RightsDesk {
+    pub ledger: LedgerAccess,
+    /// Has the cluster's keys and its id.
+    pub tools: Arc<Tools>,
+    /// The pictures that the cluster keeps for their readers.
+    pub kept: Arc<KeptPictures>,
+}
+
+/// The contents of a header that belongs to this cluster.
+pub(super) struct OpenedHeader {
+    pub image: ImageId,
+    pub terms: WrapTerms,
+    pub wrap: Wrap,
+}
+
+impl RightsDesk {
+    pub(super) fn cluster(&self) -> Result<ClusterId, Problem> {
+        self.tools.cluster_id.get().copied().ok_or_else(|| self.ledger.no_cluster_id())
+    }
+
+    /// Does a write, here or at the leader. A refusal of the ledger is an error.
+    pub(super) async fn write(&self, write: Write) -> Result<Written, Problem> {
+        let id = write.id;
+        let written = self.ledger.write(write).await?;
+        match written.answer.outcome {
+            Ok(_) => Ok(written),
+            Err(refused) => Err(refused.why.problem(id)),
+        }
+    }
+
+    /// Waits until this node has applied everything that was committed before the call. Only then is its state good to read.
+    pub(super) async fn wait_for_latest(&self) -> Result<(), Problem> {
+        self.ledger.read_barrier().await
+    }
+
+    pub(super) fn user(&self, user: UserId) -> Option<User> {
+        self.ledger.raft.read(|ledger| ledger.user(user)).1
+    }
+
+    /// Opens a header. One of another cluster is refused here, so that it costs no log entry.
+    pub(super) fn open(&self, header: &[u8]) -> Result<OpenedHeader, Problem> {
+        let cluster = self.cluster()?;
+        let wrong = |error: image_cloud_image::ImageError| error.problem();
+        let read = Header::read(header, &self.tools.limits).map_err(wrong)?;
+        if read.as_bytes().len() != header.len() {
+            return Err(wrong(image_cloud_image::ImageError::Tampered { part: "header" }));
+        }
+        if read.public.cluster_id != cluster {
+            let detail = format!("this image belongs to the cluster {}, this is {cluster}", read.public.cluster_id);
+            return Err(Problem::new(ProblemCode::WrongCluster, detail));
+        }
+        let wrap = self.tools.keys.open_header(&read).map_err(wrong)?;
+        let Terms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
+        let Some(owner) = owner else {
+            let detail = "this image has no owner: it opens only where the cluster's key is, with `client decrypt`";
+            return Err(Problem::new(ProblemCode::Denied, detail));
+        };
+        let terms = WrapTerms { owner, rights, expires: expires_at_ms.map(Date), leases_returnable };
+        Ok(OpenedHeader { image: read.image_id(), terms, wrap })
+    }
+
+    /// Spends, grants or revokes views.
+    ///
+    /// # Errors
+    /// The header is not one of this cluster, or the ledger refuses.
+    pub async fn act(&self, about: SignedHeader, action: ImageAction) -> Result<RightsAnswer, Problem> {
+        let Authenticated { user, signed, id } = about.signer;
+        if let ImageAction::Lease { for_ms, .. } = action {
+            let lease = Duration::from_millis(for_ms);
+            if lease.is_zero() || lease > LONGEST_LEASE {
+                let detail = format!("a lease lasts from 1ms to {}, not {}", duration(LONGEST_LEASE), duration(lease));
+                return Err(Problem::new(ProblemCode::BadRequest, detail));
+            }
+        }
+        let OpenedHeader { image, terms, wrap } = self.open(&about.header)?;
+        let owner = terms.owner;
+        let releases = matches!(action, ImageAction::View | ImageAction::Lease { .. });
+        // The ledger answers a repeated request as it did the first time, but the right may have been taken back since. Views that are on
+        // their way at this moment are left to the ledger.
+        if releases && self.withdrawn(image, owner, user, id).is_some() {
+            // This node may not know yet that the right was granted again.
+            self.wait_for_latest().await?;
+            if let Some(problem) = self.withdrawn(image, owner, user, id) {
+                return Err(problem);
+            }
+        }
+        // An image that has a record already has its terms there. Leaving them out keeps the log entries of most views small.
+        let terms = if self.ledger.raft.read(|ledger| ledger.has_image(image)).1 { None } else { Some(terms) };
+        let command = ImageCommand { image, terms, node: self.ledger.shared.node(), signed, action };
+        let request = Request::Image(Box::new(command));
+        let Written { answer, keys } = self.write(Write { caller: Caller::User(user), id, request }).await?;
+        let Answer { commit, outcome: Ok(Done::Image(done)), .. } = answer else {
+            return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
+        };
+        let key = if releases { Some(self.release(image, user, id, &wrap, keys)?) } else { None };
+        Ok(RightsAnswer { commit, image, right: done.right, until: done.until, key })
+    }
+
+    /// Why a user may no longer open an image, not even with a view that was spent before.
+    fn withdrawn(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<Problem> {
+        if self.user(owner).is_some_and(|owner| owner.is_expelled) {
+            let why = "the owner of this picture was expelled from the cluster: nobody opens it any more";
+            return Some(Problem::new(ProblemCode::Denied, why));
+        }
+        let is_revoked = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user)).1;
+        is_revoked.then(|| RefusedWhy::RightRevoked.problem(id))
+    }
+
+    /// Encrypts the image's key to the user's present keys.
+    fn release(
+        &self,
+        image: ImageId,
+        user: UserId,
+        id: RequestId,
+        wrap: &Wrap,
+        keys: Option<UserKeys>,
+    ) -> Result<String, Problem> {
+        let cluster = self.cluster()?;
+        let internal = |detail: &str| Problem::new(ProblemCode::Internal, detail);
+        let keys = keys.ok_or_else(|| internal("the ledger did not tell the keys of the user who asked"))?;
+        let Wrap { data_key, media_type, name, .. } = wrap;
+        let released = Released { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
+        let plain = codec::encode(&released).map_err(|error| internal(&error.to_string()))?;
+        let purpose = SealedFor::Release { cluster, image, user, id };
+        let sealed = identity::seal(&plain, &keys.agreement, &purpose);
+        let sealed = sealed.ok_or_else(|| internal("nothing can be encrypted to the user's key: make other keys"))?;
+        Ok(BASE64_STANDARD.encode(sealed))
+    }
+
+    /// Reads an image's rights. Its owner also gets the audit entries from the first one after number `after`.
+    ///
+    /// # Errors
+    /// The header is not one of this cluster, or the signer has no right to the image.
+    pub async fn look(&self, about: SignedHeader, after: u64) -> Result<Look, Problem> {
+        let OpenedHeader { image, terms, .. } = self.open(&about.header)?;
+        self.wait_for_latest().await?;
+        let user = about.signer.user;
+        let is_owner = terms.owner == user;
+        let (commit, ledger) = self.ledger.raft.ledger();
+        let audit = if is_owner { ledger.audit(image, after, AUDIT_LIMIT) } else { Vec::new() };
+        let record = ledger.look(image, &terms, user).map_err(|why| why.problem(about.signer.id))?;
+        let right = record.rights.get(&user).copied();
+        let ImageRecord { terms, expires, rights, leases_returnable, entries, link } = record;
+        let owner = terms.owner;
+        let owned = is_owner.then_some(OwnersLook { rights, terms, leases_returnable, audit, entries, link });
+        Ok(Look { commit, image, owner, expires, right, owned })
+    }
+
+    /// A page of the signer's own images in the order of their ids, from the first one after `after`.
+    ///
+    /// # Errors
+    /// No majority confirms what the latest state is.
+    pub async fn images(&self, signer: Authenticated, after: Option<ImageId>) -> Result<Images, Problem> {
+        self.wait_for_latest().await?;
+        let (commit, ledger) = self.ledger.raft.ledger();
+        let mut images = ledger.images_of(signer.user, after, IMAGES_LIMIT + 1);
+        let more = images.len() > IMAGES_LIMIT;
+        images.truncate(IMAGES_LIMIT);
+        let owned = |(image, record): (ImageId, ImageRecord)| {
+            let ImageRecord { expires, rights, entries, .. } = record;
+            OwnedImage { image, expires, rights, entries }
+        };
+        Ok(Images { commit, images: images.into_iter().map(owned).collect(), more })
+    }
+
+    /// Makes the header of an image that a client locks by itself.
+    ///
+    /// # Errors
+    /// The rights, the name, the type or the size are refused, or `data_key` does not open.
+    pub fn wrap(&self, signer: Authenticated, asked: HeaderRequest) -> Result<HeaderAnswer, Problem> {
+        let HeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } = asked;
+        let bad = |detail: String| Problem::new(ProblemCode::BadRequest, detail);
+        check_rights(&rights).map_err(|why| bad(why.to_string()))?;
+        if Format::of_media_type(&media_type).is_none() {
+            let known = Format::ALL.map(Format::media_type).join(", ");
+            return Err(bad(format!("media_type: one of {known} is expected")));
+        }
+        if name.chars().any(|letter| letter.is_control() || matches!(letter, '/' | '\\')) {
+            return Err(bad("name: a file name without folders and control characters is expected".to_owned()));
+        }
+        let limit = self.tools.limits.original_bytes;
+        if payload_bytes > limit {
+            let detail = format!("the original takes {}, the limit is {}", size(payload_bytes), size(limit));
+            return Err(Problem::new(ProblemCode::TooLarge, detail));
+        }
+        for user in rights.keys() {
+            reader(&user.to_string(), self.user(*user))
+                .map_err(|detail| Problem::new(ProblemCode::NotFound, detail))?;
+        }
+        let cluster = self.cluster()?;
+        let purpose = SealedFor::LocalSeal { cluster, user: signer.user, id: signer.id };
+        let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad(format!("data_key: {error}")))?;
+        let ring = self.tools.keys.ring();
+        // The client may have encrypted the data key just before a rotation.
+        let mut readers = ring.keys().map(|key| ClusterReader::new(key.secret_bytes()));
+        let data_key = readers.find_map(|reader| reader.open(&data_key, &purpose));
+        let data_key: Option<[u8; 32]> = data_key.and_then(|key| key.try_into().ok());
+        let data_key =
+            data_key.ok_or_else(|| bad("data_key does not open: encrypt it to the cluster's present key".into()))?;
+        let expires_at_ms = expires.map(|date| date.0);
+        let terms = Terms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
+        let wrap = Wrap { data_key: DataKey(data_key), terms, media_type, name };
+        let nonce = ImageNonce(random_bytes()?);
+        let header = Header::create(&wrap, ring.current(), cluster, nonce, payload_bytes, &self.tools.limits);
+        let header = header.map_err(|error| error.problem())?;
+        Ok(HeaderAnswer { header: BASE64_STANDARD.encode(header.as_bytes()) })
+    }
+}

@@ -1,0 +1,10 @@
+//! State that the node actor, the services and the workers share.
+
+mod cluster_keys;
+mod event_log;
+mod shared;
+
+pub mod quorum;
+
+pub use cluster_keys::{Keys, LOOK_EVERY};
+pub use shared::{Shared, View};

@@ -1,0 +1,118 @@
+//! Explains why TLS between two nodes fails.
+
+use std::error::Error;
+use std::io;
+
+use image_cloud_base::id::NodeId;
+use rustls::{AlertDescription, CertificateError, InvalidMessage, OtherError};
+use thiserror::Error;
+
+/// A fault of the node, or stranger, at the other side of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum TlsFault {
+    #[error(
+        "it does not speak TLS (its first bytes are \"{}\"): is this an HTTP request to the node port, or a node of an older release?",
+        .found.escape_ascii()
+    )]
+    Plain { found: Vec<u8> },
+    #[error("it shows no certificate: only nodes of this cluster are let in")]
+    NoCertificate,
+    #[error("its certificate is a stranger's: this cluster's authority did not sign it")]
+    Stranger,
+    #[error(
+        "it is a node of another cluster ({theirs}, this one is {ours}): give it the secrets of this cluster, or correct the address: \
+         before the first start in config/cluster.toml, later with `client members replace N ADDRESS`"
+    )]
+    OtherCluster { theirs: String, ours: String },
+    #[error("its certificate has expired: make a new one with `cloud-node init --renew` and copy it there")]
+    Expired,
+    #[error("its certificate is not valid yet: set the clocks of both machines")]
+    NotYetValid,
+    #[error(
+        "its certificate is that of node {0}: give each node the bundle that was made for it, or correct the address: before the \
+         first start in config/cluster.toml, later with `client members replace N ADDRESS`"
+    )]
+    OtherNode(NodeId),
+    #[error("its certificate names no node")]
+    NoNode,
+    #[error("it refuses this node's certificate ({0}): its log says why")]
+    RefusesUs(String),
+    #[error("what arrives is not what was sent, or is no TLS ({0})")]
+    Altered(String),
+    #[error("TLS failed: {0}")]
+    Other(String),
+}
+
+impl From<&rustls::Error> for TlsFault {
+    fn from(error: &rustls::Error) -> Self {
+        match error {
+            rustls::Error::InvalidCertificate(error) => certificate_fault(error),
+            rustls::Error::NoCertificatesPresented => TlsFault::NoCertificate,
+            rustls::Error::AlertReceived(
+                alert @ (AlertDescription::CertificateExpired
+                | AlertDescription::CertificateUnknown
+                | AlertDescription::CertificateRequired
+                | AlertDescription::BadCertificate
+                | AlertDescription::UnknownCA
+                | AlertDescription::AccessDenied),
+            ) => TlsFault::RefusesUs(format!("{alert:?}")),
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+                TlsFault::Altered("not a TLS record".to_owned())
+            }
+            rustls::Error::DecryptError
+            | rustls::Error::InvalidMessage(_)
+            | rustls::Error::PeerMisbehaved(_)
+            | rustls::Error::AlertReceived(AlertDescription::BadRecordMac) => TlsFault::Altered(error.to_string()),
+            other => TlsFault::Other(other.to_string()),
+        }
+    }
+}
+
+fn certificate_fault(error: &CertificateError) -> TlsFault {
+    match error {
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => TlsFault::Expired,
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => TlsFault::NotYetValid,
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsFault::Stranger,
+        // A `TlsFault` of our own verifiers, which the library has passed through.
+        CertificateError::Other(OtherError(other)) => {
+            other.downcast_ref().cloned().unwrap_or_else(|| TlsFault::Other(other.to_string()))
+        }
+        other => TlsFault::Other(other.to_string()),
+    }
+}
+
+impl TlsFault {
+    /// The fault behind an I/O error, if TLS has reported one.
+    pub fn of(error: &io::Error) -> Option<TlsFault> {
+        let inner: &(dyn Error + 'static) = error.get_ref()?;
+        inner.downcast_ref::<rustls::Error>().map(TlsFault::from)
+    }
+}
+
+/// Why there is no authenticated connection.
+#[derive(Debug, Error)]
+pub enum HandshakeError {
+    /// The other side is not who it should be.
+    #[error(transparent)]
+    Fault(#[from] TlsFault),
+    /// The socket failed.
+    #[error("{0}")]
+    Io(io::Error),
+}
+
+impl HandshakeError {
+    /// Names the kind of error. There are few kinds, so this can be a key; the error's text cannot, because it may contain a stranger's
+    /// bytes.
+    pub fn kind(&self) -> String {
+        match self {
+            HandshakeError::Fault(fault) => format!("{:?}", std::mem::discriminant(fault)),
+            HandshakeError::Io(_) => "socket".to_owned(),
+        }
+    }
+}
+
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> Self {
+        TlsFault::of(&error).map_or_else(|| HandshakeError::Io(error), HandshakeError::Fault)
+    }
+}

@@ -1,0 +1,70 @@
+//! `client backup`: saves all data of the cluster to a file.
+
+use std::path::PathBuf;
+
+use image_cloud_base::protocol::backup::Description;
+use image_cloud_base::units::format::size;
+use image_cloud_client::sharing::output_file::Sink;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::image_job::Force;
+use crate::support::output::{Format, json_line, print_line};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client backup cluster.icb
+  client backup cluster.icb --force -o json      replaces the last one
+  client backup - | ssh nas 'cat > cluster.icb'
+
+The users, their rights and view counts, and the keys and values, as they are when it begins; the cluster goes on meanwhile. \
+`cloud-node restore` reads it. The cluster's secrets are not in it: keep a copy of data/cluster, or of what `cloud-node init` made, as \
+well. Needs the admin token.")]
+pub struct Arguments {
+    /// The file to write, or - for stdout
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub force: Force,
+    /// Form of what is said of it
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+/// The summary of a finished backup.
+#[derive(Serialize)]
+struct Saved {
+    file: String,
+    bytes: u64,
+    #[serde(flatten)]
+    description: Description,
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let sink = Sink::check_picture(&arguments.file, arguments.force.into())?;
+    if sink == Sink::Stdout && arguments.output == Format::Json {
+        let text = "the backup itself goes to stdout: name a file, or leave -o json out";
+        return Err(CommandError::new(Exit::Usage, text));
+    }
+    let mut download = target.open(None)?.backup().await?;
+    let mut draft = sink.open_private()?;
+    // `indicatif` shows no bar without a terminal.
+    let style = ProgressStyle::with_template("{bytes}  {elapsed}").unwrap_or(ProgressStyle::default_spinner());
+    let progress = ProgressBar::no_length().with_style(style);
+    while let Some(piece) = download.next().await? {
+        draft.add(&piece, &sink)?;
+        progress.inc(piece.len() as u64);
+    }
+    progress.finish_and_clear();
+    let description = download.finish()?;
+    let file = draft.publish(&[], &sink)?.name();
+    let saved = Saved { file, bytes: progress.position(), description };
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&saved)?);
+    }
+    eprintln!("wrote {} ({}): {}", saved.file, size(saved.bytes), saved.description.amount.in_words());
+    Ok(())
+}

@@ -1,0 +1,85 @@
+//! `client dashboard`: the live page of a running cluster, or of a recorded run.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_client::runner::Chosen;
+use image_cloud_client::runner::control_socket::{self, Request};
+use image_cloud_client::web::dashboard::actions::{Buttons, Kill};
+use image_cloud_client::web::dashboard::replay::{Recorded, RunError};
+use image_cloud_client::web::dashboard::{self, LiveError};
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::output::print_line;
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client dashboard                 prints an address; open it in a browser
+  client dashboard --control       with buttons that kill, fail, cut off, slow
+  client dashboard runs/latest     plays the last run of the demo
+
+The page is served on this machine alone, to whoever has the printed address, until Ctrl-C. While none is open, the nodes are left alone. \
+Exit code 6 if the recorded run is damaged.")]
+pub struct Arguments {
+    /// The directory of a recorded run, instead of a running cluster
+    #[arg(value_name = "RUN")]
+    pub run: Option<PathBuf>,
+    /// With buttons that make nodes and links fail
+    #[arg(long, conflicts_with = "run")]
+    pub control: bool,
+    /// Where the page is served; if taken, on the next free port
+    #[arg(long, value_name = "PORT", default_value_t = dashboard::PORT)]
+    pub port: u16,
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let page = match &arguments.run {
+        Some(run) => dashboard::open_recorded(arguments.port, read(run)?),
+        None => {
+            let buttons = if arguments.control { Buttons::All(killer(target).await) } else { Buttons::None };
+            dashboard::open(arguments.port, target.settings()?, None, buttons)
+        }
+    };
+    let page = page.map_err(|error| match error {
+        LiveError::Client(error) => error.into(),
+        LiveError::Page(_) => CommandError::new(Exit::Failed, format!("{error}; choose another port with --port")),
+    })?;
+    print_line(&page.address)?;
+    eprintln!("open this address in a browser on this machine; Ctrl-C ends the page");
+    std::future::pending().await
+}
+
+fn read(run: &Path) -> Result<Recorded, CommandError> {
+    Recorded::read(run).map_err(|error| {
+        let exit = match error {
+            RunError::NotFound(_) => Exit::NotFound,
+            RunError::File { .. } => Exit::Failed,
+            RunError::Damaged { .. } | RunError::OtherFormat { .. } => Exit::Damaged,
+        };
+        CommandError::new(exit, error.to_string())
+    })
+}
+
+/// Returns a function that kills nodes through their runner, if one runs here. `None` with `--nodes`: those nodes may not be the runner's.
+async fn killer(target: &TargetArguments) -> Option<Kill> {
+    if !target.nodes.is_empty() {
+        return None;
+    }
+    let directory = Chosen::load(target.config.as_deref(), None).ok()?.directory();
+    control_socket::ask(&directory, &Request::Status, |_| {}).await.ok()??;
+    Some(Arc::new(move |node| Box::pin(kill(directory.clone(), node))))
+}
+
+async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
+    let mut lines = Vec::new();
+    let asked = control_socket::ask(&directory, &Request::Kill(node), |line| lines.push(line.to_owned())).await;
+    match asked {
+        Ok(Some(true)) => Ok(lines.join("; ")),
+        Ok(Some(false)) => Err(lines.join("; ")),
+        Ok(None) => Err("the runner of these nodes has ended".to_owned()),
+        Err(error) => Err(format!("the runner does not answer: {error}")),
+    }
+}

@@ -1,0 +1,132 @@
+//! `client events` and `client explain-election`: what happened, and why this node leads.
+
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::time::{local_date, local_moment};
+use image_cloud_client::observe::{Look, Observer};
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::output::{Format, json_line, print_line};
+use crate::support::target::TargetArguments;
+
+/// Polling interval of `--follow`.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client events                   the last events of all nodes, in order of time
+  client events --follow          and what happens next, until Ctrl-C
+  client events -o json | jq 'select(.kind == \"elected\")'")]
+pub struct EventsArguments {
+    /// Go on until Ctrl-C
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Only of this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<NodeId>,
+    /// Form of the result; JSON has one event on each line
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client explain-election         the last one: who called it, loads and votes
+  client explain-election 7       how the coordinator of term 7 was found
+  client explain-election -o json
+
+The cluster remembers its last 64 elections. Exit code 3 if it does not remember that term.")]
+pub struct ExplainArguments {
+    /// The term [default: the latest]
+    pub term: Option<u64>,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub async fn events(arguments: &EventsArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let mut observer = Observer::new(cluster.clone());
+    let mut has_answered = false;
+    loop {
+        let Look { reports, events, .. } = match arguments.node {
+            Some(node) => observer.look_for(node).await,
+            None => observer.look().await,
+        };
+        has_answered |= reports.iter().any(|report| report.result.is_ok());
+        if !has_answered {
+            return Err(cluster.nobody_answers().into());
+        }
+        if let Some(node) = arguments.node.filter(|node| !reports.iter().any(|report| report.node == Some(*node))) {
+            return Err(CommandError::new(Exit::NotFound, format!("there is no node {node}")));
+        }
+        for event in &events {
+            print_line(&match arguments.output {
+                Format::Json => json_line(event)?,
+                Format::Table => line(event),
+            })?;
+        }
+        if !arguments.follow {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Formats an event: `2026-11-21 12:34:56.789 CET  node 2  term 4  Active      suspects node 1 (no heartbeat)`.
+fn line(event: &Event) -> String {
+    let time = local_moment(event.at_unix_ms);
+    format!("{time}  node {:<3} term {:<4} {:<10}  {}", event.node, event.term, event.state, event.what)
+}
+
+pub async fn explain(arguments: &ExplainArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let elections = cluster.elections().await?;
+    let found = match arguments.term {
+        None => elections.last(),
+        Some(term) => elections.iter().find(|result| result.coordinator.term.0 == term),
+    };
+    let Some(result) = found else {
+        if elections.is_empty() {
+            return Err(CommandError::new(Exit::NotFound, "no election is remembered: the cluster has not begun yet"));
+        }
+        let known: Vec<String> = elections.iter().map(|result| result.coordinator.term.to_string()).collect();
+        let term = arguments.term.map_or(String::new(), |term| format!(" of term {term}"));
+        let text = format!("no election{term} is remembered; there are those of terms {}", known.join(", "));
+        return Err(CommandError::new(Exit::NotFound, text));
+    };
+    if arguments.output == Format::Json {
+        return print_line(&json_line(result)?);
+    }
+    print_line(result.to_string().trim_end())?;
+    // The winner remembers when it was, unless it has been restarted since.
+    let events = Observer::new(cluster).look().await.events;
+    let is_it =
+        |event: &&Event| matches!(&event.what, EventKind::Elected(won) if won.coordinator == result.coordinator);
+    let at = events.iter().find(is_it).map(|event| format!("  On {}", local_date(event.at_unix_ms)));
+    at.map_or(Ok(()), |at| print_line(&at))
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::Term;
+    use image_cloud_base::protocol::status::NodeState;
+
+    use super::*;
+
+    #[test]
+    fn an_event_is_one_line() {
+        let what =
+            EventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: "in sync".into() };
+        let event =
+            Event { seq: 1, at_unix_ms: 3_723_004, node: NodeId(2), term: Term(4), state: NodeState::Active, what };
+        let (time, message) =
+            line(&event).split_once("  ").map(|(time, message)| (time.to_owned(), message.to_owned())).unwrap();
+        assert_eq!(time, local_moment(3_723_004));
+        assert_eq!(message, "node 2   term 4    Active      Recovering → Active: in sync");
+    }
+}

@@ -1,0 +1,69 @@
+//! `client log`: what the cluster has agreed on, entry by entry.
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::log_tail::ENTRIES_LIMIT;
+use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::units::parse::whole;
+use image_cloud_client::observe::LogTable;
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::output::{Format, json_line, print_line};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client log                    the last 20 entries, and which nodes have them
+  client log --last 100
+  client log --node 2           as node 2 has them
+  client log -o json | jq '.entries[].does'
+
+Every node has the same log: what is written there is done by all, in this order. An entry counts when a majority has it. One that a node \
+had alone when it was cut off is gone once the links are healed. Who opened or shares which picture is not shown. \
+`cloud-node log data/node-1` reads the files of a node that does not run.")]
+pub struct Arguments {
+    /// How many entries
+    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = whole(1..=ENTRIES_LIMIT))]
+    last: usize,
+    /// Also entries that only carry the time
+    #[arg(long)]
+    all: bool,
+    /// Ask only this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<NodeId>,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let Arguments { last, all, node, output } = arguments;
+    let cluster = target.open(None)?;
+    let cluster = match node {
+        Some(node) => cluster.only(*node).await?,
+        None => cluster,
+    };
+    let (mut ends, mut silent) = (Vec::new(), Vec::new());
+    for (address, answer) in cluster.log_ends(*last, *all).await {
+        match answer {
+            Ok(end) if node.is_none_or(|node| node == end.node) => ends.push(end),
+            Ok(_) => {}
+            Err(why) => silent.push(format!("{address}: {why}")),
+        }
+    }
+    if ends.is_empty() {
+        if let Some(refusal) = cluster.refusal() {
+            return Err(refusal.into());
+        }
+        return Err(CommandError::new(Exit::Unavailable, format!("no node answers: {}", silent.join("; "))));
+    }
+    let table = LogTable::of(&ends, *last);
+    match output {
+        Format::Json => print_line(&json_line(&table)?)?,
+        Format::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
+    }
+    for line in silent.iter().filter(|_| node.is_none()) {
+        eprintln!("no log from {line}");
+    }
+    Ok(())
+}

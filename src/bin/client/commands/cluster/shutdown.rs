@@ -1,0 +1,114 @@
+//! `client shutdown` and `client restart`: put a node on standby, and let it take part again.
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::units::format::count;
+use image_cloud_client::api::{Restarted, VotersLeft};
+use image_cloud_client::{AttemptError, ClientError, FailTarget};
+use serde_json::json;
+
+use crate::support::confirm;
+use crate::support::exit::{CommandError, Exit};
+use crate::support::output::{Format, json_line, print_line};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client shutdown 2
+  client shutdown coordinator        another node takes over
+  client restart 2                   lets it take part again
+
+The node hands over if it coordinates, finishes its jobs, and stands by: its process lives, and it takes part in nothing. To end the \
+process, use `cloud-node down 2`.")]
+pub struct ShutdownArguments {
+    /// A node's number, or `coordinator`
+    #[arg(value_name = "NODE")]
+    pub node: FailTarget,
+    /// Also if no majority is left, so that nothing can be written
+    #[arg(short, long)]
+    pub yes: bool,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client restart 2                   after `client shutdown 2`
+
+It catches up with the others, and is Active then. `cloud-node restart 2` ends the process and starts another one.")]
+pub struct RestartArguments {
+    /// The node's number
+    #[arg(value_name = "NODE")]
+    pub node: FailTarget,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let node = cluster.node_of(arguments.node).await?;
+    let left = cluster.voters_left_without(node).await?;
+    if !arguments.yes && !left.are_enough() {
+        confirm_loss_of_majority(node, &left).await?;
+    }
+    cluster.shut_down(node).await.map_err(|error| explain_connection_error(error, node))?;
+    if !arguments.yes && left.are_enough() && cluster.others_have_left(&left).await {
+        cluster.restart(node).await?;
+        let text = format!(
+            "another node was shut down at the same moment, and without both there is no majority: node {node} takes part again; to shut it down \
+             all the same, add --yes"
+        );
+        return Err(CommandError::new(Exit::Failed, text));
+    }
+    // Without a majority there is no coordinator, even if a node still believes for a moment that it is one.
+    let coordinator = if left.are_enough() { cluster.coordinator_other_than(node).await.ok() } else { None };
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
+    }
+    let leads = coordinator.map_or_else(
+        || "nobody coordinates, so nothing can be written".to_owned(),
+        |coordinator| format!("node {} coordinates in term {}", coordinator.node, coordinator.term),
+    );
+    eprintln!("node {node} stands by, {leads}; `client restart {node}` lets it take part again");
+    Ok(())
+}
+
+pub async fn restart(arguments: &RestartArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let node = cluster.node_of(arguments.node).await?;
+    let Restarted { stood_by, has_caught_up } =
+        cluster.restart(node).await.map_err(|error| explain_connection_error(error, node))?;
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&json!({ "node": node, "stood_by": stood_by }))?);
+    }
+    let how = match (stood_by, has_caught_up) {
+        (false, _) => "is Active: it was not shut down, and nothing was done",
+        (true, true) => "has caught up, and is Active",
+        (true, false) => "takes part again; it catches up when there is a majority",
+    };
+    eprintln!("node {node} {how}");
+    Ok(())
+}
+
+fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
+    match &error {
+        ClientError::Exchange { source: AttemptError::Connection(_), .. } => {
+            let text = format!("node {node} does not run: `cloud-node up` starts it, or `cloud-node {node}`");
+            CommandError::new(Exit::Unavailable, text)
+        }
+        _ => error.into(),
+    }
+}
+
+/// Asks before the cluster loses its majority.
+async fn confirm_loss_of_majority(node: NodeId, left: &VotersLeft) -> Result<(), CommandError> {
+    let nodes = count(left.taking_part.len() as u64, "node", "nodes");
+    let loss = format!(
+        "without node {node}, {nodes} would take part, and it takes {} to elect and to write anything",
+        left.majority
+    );
+    confirm::agrees(&loss, "Shut it down all the same?").await
+}

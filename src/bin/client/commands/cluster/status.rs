@@ -1,0 +1,157 @@
+//! `client status`: shows all nodes, also those that do not answer.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use comfy_table::{Cell, CellAlignment, Color};
+use image_cloud_base::protocol::network_faults;
+use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::units::parse::duration;
+use image_cloud_client::observe::{NodeOverview, Overview};
+
+use crate::support::exit::CommandError;
+use crate::support::output::{Format, Room, fitting, json_line, new_table, print_line};
+use crate::support::target::TargetArguments;
+
+/// Clears the terminal and goes to its upper left corner.
+const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client status
+  client status --watch
+  client status -o json | jq '.nodes[] | select(.answers)'
+
+LAG is how many committed entries a node has not applied yet. For a node that does not answer, state, load and LAST SEEN are what the \
+others last heard of it. Links that are cut, slow or lossy stand below the table. Exit code 4 if no node answers.")]
+pub struct Arguments {
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+    /// Again and again, until Ctrl-C
+    #[arg(short, long)]
+    pub watch: bool,
+    /// Time between two looks
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration, requires = "watch")]
+    pub every: Duration,
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    loop {
+        let mut overview = Overview::of(&cluster.status().await);
+        if overview.names_a_silent_coordinator() {
+            // The coordinator did not answer. During that timeout the other nodes may have elected a new one.
+            overview = Overview::of(&cluster.status().await);
+        }
+        if arguments.output == Format::Table
+            && !overview.nodes.iter().any(|row| row.answers)
+            && let Some(refusal) = cluster.refusal()
+        {
+            return Err(refusal.into());
+        }
+        let clear = arguments.watch && arguments.output == Format::Table && io::stdout().is_terminal();
+        let text = match arguments.output {
+            Format::Json => json_line(&overview)?,
+            Format::Table => text(&overview, terminal_width()),
+        };
+        print_line(&format!("{}{text}", if clear { CLEAR } else { "" }))?;
+        if !arguments.watch {
+            return match overview.nodes.iter().any(|row| row.answers) {
+                true => Ok(()),
+                false => Err(cluster.nobody_answers().into()),
+            };
+        }
+        tokio::time::sleep(arguments.every.max(Duration::from_millis(50))).await;
+    }
+}
+
+/// Returns the table with the messages below it. It is at most `width` wide, if that is possible.
+fn text(overview: &Overview, width: Option<u16>) -> String {
+    let table = |room| {
+        let mut table = new_table();
+        table.set_header([
+            "NODE",
+            "ADDRESS",
+            "STATE",
+            "ROLE",
+            "TERM",
+            "LOAD",
+            "QUEUE",
+            "DONE",
+            "COMMIT",
+            "LAG",
+            "LAST SEEN",
+        ]);
+        for row in &overview.nodes {
+            table.add_row(cells(row, overview.coordinator, room));
+        }
+        for column in table.column_iter_mut().skip(4) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+        table
+    };
+    let [term, load, queue, done, commit, lag] = [4, 5, 6, 7, 8, 9];
+    let table = fitting(table, &[done, term, commit, queue, lag, load], width);
+    let problems = overview.nodes.iter().filter_map(|row| {
+        let (address, problem) = (row.address.as_ref()?, row.problem.as_ref()?);
+        Some(format!("\n{address}: {problem}"))
+    });
+    let faults = overview.nodes.iter().filter_map(|row| {
+        let status = row.status.as_ref().filter(|status| !status.faults.is_empty())?;
+        Some(format!("\nnode {}: {}", status.node, network_faults::in_words(&status.faults)))
+    });
+    let below = problems.chain(faults).chain(overview.advice().into_iter().map(|line| format!("\n{line}")));
+    format!("{}\n{table}{}", overview.heading(), below.collect::<String>())
+}
+
+/// One row of the table.
+fn cells(row: &NodeOverview, coordinator: Option<Leadership>, room: Room) -> Vec<Cell> {
+    let dash = || "-".to_owned();
+    let own = |value: fn(&NodeStatus) -> String| row.status.as_ref().map_or_else(dash, value);
+    let state = row.state.map_or_else(dash, |state| state.to_string());
+    let stands_by = row.status.as_ref().is_some_and(|status| status.stands_by);
+    let (state, color) = match (row.answers, row.state) {
+        _ if stands_by => ("stands by".to_owned(), Color::Yellow),
+        (true, Some(NodeState::Active)) => (state, Color::Green),
+        (true, Some(NodeState::Recovering | NodeState::Stopping)) => (state, Color::Yellow),
+        (true, _) => (state, Color::Red),
+        (false, Some(_)) if room == Room::Enough => (format!("no answer (was {state})"), Color::Red),
+        (false, _) => ("no answer".to_owned(), Color::Red),
+    };
+    let leads = row.node.is_some() && coordinator.map(|leadership| leadership.node) == row.node;
+    let role = own(|status| status.role.to_string());
+    // If no node has a coordinator, the heading says so, and the rows need not.
+    let alone_ms = row.status.as_ref().and_then(|status| status.without_quorum_ms).filter(|_| coordinator.is_some());
+    let role = match (row.is_cut_off(coordinator), leads && row.answers, alone_ms, room) {
+        (true, _, _, Room::Enough) => "cut off, commits nothing".to_owned(),
+        (true, _, _, Room::Little) | (false, false, Some(_), Room::Little) => "cut off".to_owned(),
+        (false, true, _, Room::Enough) => format!("{role} [COORDINATOR]"),
+        (false, true, _, Room::Little) => "coordinator".to_owned(),
+        (false, false, Some(alone_ms), Room::Enough) => format!("no coordinator for {} s", alone_ms / 1000),
+        (false, false, None, _) => role,
+    };
+    let last_seen = match (row.answers, row.last_seen_ms) {
+        (true, _) => "now".to_owned(),
+        (false, Some(milliseconds)) => format!("{:.1} s ago", milliseconds as f64 / 1000.0),
+        (false, None) => "never".to_owned(),
+    };
+    vec![
+        Cell::new(row.node.map_or_else(dash, |node| node.to_string())),
+        Cell::new(row.address.as_deref().map_or("-", |address| address.trim_start_matches("http://"))),
+        Cell::new(state).fg(color),
+        Cell::new(role),
+        Cell::new(own(|status| status.term.to_string())),
+        Cell::new(row.load.map_or_else(dash, |load| load.to_string())),
+        Cell::new(own(|status| format!("{}+{}", status.running, status.queued))),
+        Cell::new(own(|status| status.jobs_done.to_string())),
+        Cell::new(own(|status| status.commit.to_string())),
+        Cell::new(row.lag.map_or_else(dash, |lag| lag.to_string())),
+        Cell::new(last_seen),
+    ]
+}
+
+#[cfg(test)]
+mod tests;

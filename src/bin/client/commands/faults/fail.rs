@@ -1,0 +1,49 @@
+//! `client fail`: make a node fail for a while.
+
+use std::time::Duration;
+
+use image_cloud_base::protocol::state_sync::FailCommand;
+use image_cloud_base::units::format;
+use image_cloud_base::units::parse::duration;
+use image_cloud_client::FailTarget;
+use serde_json::json;
+
+use crate::support::exit::CommandError;
+use crate::support::output::{Format, json_line, print_line};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client fail coordinator --for 5s
+  client fail 2 --for 500ms
+
+A failed node ignores all communication, keeps its connections open, and recovers by itself.")]
+pub struct Arguments {
+    /// A node's number, or `coordinator`
+    #[arg(value_name = "NODE")]
+    pub node: FailTarget,
+    /// How long, as in 5s, 500ms or 2m; at most 10m
+    #[arg(long = "for", value_name = "TIME", value_parser = failure_time)]
+    pub duration: Duration,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+/// Parses the length of a failure. Nodes accept 1 ms to 10 minutes.
+fn failure_time(text: &str) -> Result<Duration, String> {
+    let time = duration(text)?;
+    let limits = Duration::from_millis(1)..=FailCommand::LONGEST;
+    if limits.contains(&time) { Ok(time) } else { Err(format!("a failure lasts from 1ms to 10m, not {text}")) }
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let node = target.open(None)?.fail(arguments.node, arguments.duration).await?;
+    let duration_ms = arguments.duration.as_millis() as u64;
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&json!({ "node": node, "duration_ms": duration_ms }))?);
+    }
+    eprintln!("node {node} fails for {}", format::duration(arguments.duration));
+    Ok(())
+}

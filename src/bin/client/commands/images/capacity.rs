@@ -1,0 +1,30 @@
+//! `client capacity`: how long a label a picture can carry.
+
+use std::path::Path;
+
+use crate::support::batch::show_values;
+use crate::support::exit::CommandError;
+use crate::support::files::{self, PicturesArgument};
+use crate::support::output::Format;
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client capacity cat.jpg
+
+The picture is a PNG, JPEG or WebP.")]
+pub struct Arguments {
+    #[command(flatten)]
+    pub pictures: PicturesArgument,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let limits = target.limits();
+    let measure =
+        async |picture: &Path| Ok(image_cloud_image::capacity(&files::read_original(picture, &limits)?, &limits)?);
+    show_values(arguments.pictures.paths(), "measured", arguments.output, measure).await
+}

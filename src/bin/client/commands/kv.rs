@@ -1,0 +1,445 @@
+//! `client set`, `get`, `delete`, `list`, `cas`, `incr`: the key-value store.
+
+use std::io::Read;
+use std::time::Duration;
+
+use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, Item, MOST_VALUE_BYTES, Written, text_or_base64};
+use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::user::Date;
+use image_cloud_base::units::parse::{duration, whole};
+use image_cloud_client::api::fresh_id;
+use image_cloud_client::{Cluster, Consistency};
+use serde::Serialize;
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::output::{Format, date, json_line, new_table, print_bytes, print_line, print_table, print_values};
+use crate::support::target::TargetArguments;
+
+/// Keys per request of `client list`.
+const PAGE_SIZE: usize = 1000;
+
+/// What every write takes.
+#[derive(Clone, Debug, clap::Args)]
+pub struct WriteArguments {
+    /// The request's id, 32 hexadecimal digits: repeated within a minute, the write is done once [default: a fresh one]
+    #[arg(long, value_name = "ID")]
+    pub request_id: Option<RequestId>,
+    /// Send it to this node, and say who leads
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<NodeId>,
+    /// How long to try before giving up; that there is no quorum is said at once
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    pub timeout: Duration,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+/// What every read takes.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ReadArguments {
+    /// Ask any node for what it knows; it may lag behind
+    #[arg(long)]
+    pub stale: bool,
+    /// Ask this node, and say who leads
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<NodeId>,
+    /// How long to try before giving up; that there is no quorum is said at once
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    pub timeout: Duration,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+impl ReadArguments {
+    fn consistency(&self) -> Consistency {
+        if self.stale { Consistency::Stale } else { Consistency::Linearizable }
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client set color blue
+  client set color blue --node 3     sends it to node 3, which hands it on
+  client set session/7 alice --expires 30s
+  client set photo - < cat.jpg       a dash reads the value from standard input
+  client set lock me --if-absent     only if the key is not there, else exit 1")]
+pub struct SetArguments {
+    /// The key
+    pub key: String,
+    /// Its value, or - for standard input
+    #[arg(allow_negative_numbers = true)]
+    pub value: String,
+    /// Time after which the key is gone, as in 30s
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub expires: Option<Duration>,
+    /// Only if the key is not there
+    #[arg(long)]
+    pub if_absent: bool,
+    #[command(flatten)]
+    pub write: WriteArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client get color
+  client get photo --raw > cat.jpg
+  client get color --stale -o json
+
+Exit code 3 if there is no such key.")]
+pub struct GetArguments {
+    /// The key
+    pub key: String,
+    /// Write the value's bytes and nothing else, not even a line end
+    #[arg(long, conflicts_with = "output")]
+    pub raw: bool,
+    #[command(flatten)]
+    pub read: ReadArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client delete color
+
+Exit code 3 if there was no such key.")]
+pub struct DeleteArguments {
+    /// The key
+    pub key: String,
+    #[command(flatten)]
+    pub write: WriteArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client list
+  client list session/ -o json
+
+EXPIRES is later if no node leads for a while: the store's clock stands still then. In JSON dates are milliseconds since 1970.")]
+pub struct ListArguments {
+    /// Only keys that begin with this
+    #[arg(default_value = "")]
+    pub prefix: String,
+    #[command(flatten)]
+    pub read: ReadArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client cas color blue red           red, if it is blue now
+  client cas color --revision 7 red   red, if revision 7 was its last change
+
+Exit code 1 if the value is another.")]
+pub struct CasArguments {
+    /// The key
+    pub key: String,
+    /// The value that is expected; with --revision, the new one
+    #[arg(allow_negative_numbers = true)]
+    pub expected: String,
+    /// The new value
+    #[arg(allow_negative_numbers = true)]
+    pub new: Option<String>,
+    /// Expect the key as it was left by this revision
+    #[arg(long, value_name = "REVISION")]
+    pub revision: Option<u64>,
+    #[command(flatten)]
+    pub write: WriteArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client incr visits                 adds 1; a key that is not there counts as 0
+  client incr views -1 --floor 0     takes 1, but never below 0: exit 1 then")]
+pub struct IncrArguments {
+    /// The key
+    pub key: String,
+    /// What is added
+    #[arg(default_value = "1", allow_negative_numbers = true, value_parser = parse_integer)]
+    pub by: i64,
+    /// The least value that may come out
+    #[arg(long, allow_negative_numbers = true, value_parser = parse_integer)]
+    pub floor: Option<i64>,
+    #[command(flatten)]
+    pub write: WriteArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client watch                    every change, as it happens, until Ctrl-C
+  client watch session/ -o json
+  client watch --after 120        everything since revision 120, and what comes
+
+A node keeps its last 7,000 changes; older revisions end with exit code 1. When a node is lost, another one goes on.")]
+pub struct WatchArguments {
+    /// Only keys that begin with this
+    #[arg(default_value = "")]
+    pub prefix: String,
+    /// Begin after this revision [default: now]
+    #[arg(long, value_name = "REVISION")]
+    pub after: Option<u64>,
+    /// Form of the result; JSON has one change on each line
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub async fn watch(arguments: &WatchArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let mut watch = target.open(None)?.watch(&arguments.prefix, arguments.after);
+    loop {
+        let changed = watch.next().await?;
+        print_line(&match (arguments.output, &changed.item) {
+            (Format::Json, _) => json_line(&changed)?,
+            (Format::Table, None) => format!("{:>8}  gone  {}", changed.revision, changed.key),
+            (Format::Table, Some(item)) => {
+                format!("{:>8}  set   {} = {}", changed.revision, changed.key, value_for_people(item))
+            }
+        })?;
+    }
+}
+
+fn value_for_people(item: &Item) -> String {
+    match (&item.value, &item.value_base64) {
+        (Some(text), _) => shortened(text),
+        (None, coded) => format!("base64:{}", shortened(coded.as_deref().unwrap_or_default())),
+    }
+}
+
+fn parse_integer(text: &str) -> Result<i64, String> {
+    whole(i64::MIN..=i64::MAX)(text)
+}
+
+pub async fn set(arguments: SetArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let SetArguments { key, value, expires, if_absent, write } = arguments;
+    let (value, value_base64) = if value == "-" { read_stdin()? } else { (Some(value), None) };
+    let expires_in_ms = expires.map(|time| time.as_millis() as u64);
+    let mut operations = Vec::new();
+    if if_absent {
+        operations.push(BatchOperation::Require {
+            key: key.clone(),
+            present: Some(false),
+            mod_revision: None,
+            value: None,
+        });
+    }
+    operations.push(BatchOperation::Put { key, value, value_base64, expires_in_ms });
+    let written = send(operations, &write, target).await?;
+    print_written(&written, &write, "set")
+}
+
+pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let GetArguments { key, raw, read } = arguments;
+    let cluster = open_at(read.node, target, read.timeout).await?;
+    let value = cluster.get_key(&key, read.consistency()).await?;
+    say_who_leads(read.node, &cluster).await;
+    let Some(value) = value else {
+        return Err(CommandError::new(Exit::NotFound, format!("there is no key {key:?}")));
+    };
+    if raw {
+        return print_bytes(&value.bytes);
+    }
+    if read.output == Format::Json {
+        let found = image_cloud_base::protocol::ledger::KeyValue {
+            key: key.into(),
+            value: value.bytes,
+            create_revision: value.create_revision,
+            mod_revision: value.mod_revision,
+            version: value.version,
+            expires: value.expires,
+        };
+        return print_line(&json_line(&GetResult { item: Item::from(found), commit: value.commit })?);
+    }
+    print_bytes(&[&value.bytes[..], b"\n"].concat())
+}
+
+#[derive(Serialize)]
+struct GetResult {
+    #[serde(flatten)]
+    item: Item,
+    commit: u64,
+}
+
+pub async fn delete(arguments: DeleteArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let DeleteArguments { key, write } = arguments;
+    let written = send(vec![BatchOperation::Delete { key: key.clone() }], &write, target).await?;
+    if written.results.first() == Some(&KvResult::Deleted(false)) {
+        return Err(CommandError::new(Exit::NotFound, format!("there was no key {key:?}")));
+    }
+    print_written(&written, &write, "deleted")
+}
+
+pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let ListArguments { prefix, read } = arguments;
+    let cluster = open_at(read.node, target, read.timeout).await?;
+    let mut items: Vec<Item> = Vec::new();
+    loop {
+        let after = items.last().map(|item| item.key.clone());
+        let page = cluster.list_keys(&prefix, after.as_deref(), PAGE_SIZE, read.consistency()).await?;
+        items.extend(page.items);
+        if !page.more {
+            break;
+        }
+    }
+    say_who_leads(read.node, &cluster).await;
+    if read.output == Format::Json {
+        return print_line(&json_line(&items)?);
+    }
+    let table = |_| {
+        let mut table = new_table();
+        table.set_header(["KEY", "VALUE", "REVISION", "VERSION", "EXPIRES"]);
+        for item in &items {
+            let expires = item.expires_unix_ms.map_or_else(|| "never".to_owned(), |at| date(Date(at)));
+            let [revision, version] = [item.mod_revision, item.version].map(|number| number.to_string());
+            table.add_row([item.key.clone(), value_for_people(item), revision, version, expires]);
+        }
+        table
+    };
+    let [revision, version] = [2, 3];
+    print_table(table, &[version, revision])
+}
+
+pub async fn cas(arguments: CasArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let CasArguments { key, expected, new, revision, write } = arguments;
+    let (expected, new) = match new {
+        Some(new) => (Some(expected), Some(new)),
+        None => (None, Some(expected)),
+    };
+    if expected.is_some() == revision.is_some() {
+        let text = "cas needs the expected value and the new one, or --revision and the new one";
+        return Err(CommandError::new(Exit::Usage, text));
+    }
+    let operations = vec![
+        BatchOperation::Require { key: key.clone(), present: None, mod_revision: revision, value: expected.clone() },
+        BatchOperation::Put { key: key.clone(), value: new, value_base64: None, expires_in_ms: None },
+    ];
+    let written = match send(operations, &write, target).await {
+        Err(refused) => {
+            let would_match = |value: &str| expected.as_deref() == Some(value);
+            return Err(explain_invisible_characters(refused, &key, would_match, &write, target).await);
+        }
+        Ok(written) => written,
+    };
+    print_written(&written, &write, "swapped")
+}
+
+pub async fn incr(arguments: IncrArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let IncrArguments { key, by, floor, write } = arguments;
+    let written = match send(vec![BatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
+        Err(refused) => {
+            let would_match = |value: &str| value.parse::<i64>().is_ok();
+            return Err(explain_invisible_characters(refused, &key, would_match, &write, target).await);
+        }
+        Ok(written) => written,
+    };
+    match (write.output, written.results.first()) {
+        (Format::Table, Some(KvResult::Sum(sum))) => print_line(&sum.to_string()),
+        _ => print_values(&written, write.output),
+    }
+}
+
+/// If a write was refused only because of invisible characters around the stored value, adds that to the error. `echo`, for example, writes
+/// a line feed at the end.
+async fn explain_invisible_characters(
+    mut refused: CommandError,
+    key: &str,
+    would_match: impl Fn(&str) -> bool,
+    write: &WriteArguments,
+    target: &TargetArguments,
+) -> CommandError {
+    let is_conflict = refused.refusal.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
+    if is_conflict
+        && let Ok(cluster) = target.open(Some(write.timeout))
+        && let Ok(Some(value)) = cluster.get_key(key, Consistency::Linearizable).await
+        && let Ok(value) = std::str::from_utf8(&value.bytes)
+        && let meant = value.trim_matches(|letter: char| letter.is_whitespace() || letter == '\u{feff}')
+        && meant != value
+        && would_match(meant)
+        && let Some(text) = &mut refused.text
+    {
+        let surplus = match value.strip_suffix('\n') {
+            Some(line) if line == meant => "ends with a line feed, as `echo` writes it",
+            _ => "has spaces or line ends around it, which nobody sees",
+        };
+        *text += &format!("; the value {surplus}: set it anew, with `printf` or as an argument");
+    }
+    refused
+}
+
+async fn send(
+    operations: Vec<BatchOperation>,
+    write: &WriteArguments,
+    target: &TargetArguments,
+) -> Result<Written, CommandError> {
+    let cluster = open_at(write.node, target, write.timeout).await?;
+    let id = write.request_id.unwrap_or_else(fresh_id);
+    let written = cluster.write(id, &Batch { operations }).await.map_err(|error| {
+        let is_open = error.refusal() == Some(ProblemCode::OutcomeUnknown);
+        let error = CommandError::from(error);
+        if is_open { error.left_open(id) } else { error }
+    })?;
+    say_who_leads(write.node, &cluster).await;
+    Ok(written)
+}
+
+/// Opens the cluster, or only one node of it.
+async fn open_at(node: Option<NodeId>, target: &TargetArguments, timeout: Duration) -> Result<Cluster, CommandError> {
+    let cluster = target.open(Some(timeout))?;
+    match node {
+        None => Ok(cluster),
+        Some(node) => Ok(cluster.only(node).await?),
+    }
+}
+
+/// With `--node`, prints which node answered and which one leads.
+async fn say_who_leads(asked: Option<NodeId>, cluster: &Cluster) {
+    let Some(asked) = asked else { return };
+    match cluster.coordinator_by_their_word().await {
+        Some(leader) if leader.node == asked => eprintln!("node {asked} answered; it leads, in term {}", leader.term),
+        Some(leader) => eprintln!("node {asked} answered; node {} leads, in term {}", leader.node, leader.term),
+        None => eprintln!("node {asked} answered; it knows of no leader"),
+    }
+}
+
+fn print_written(written: &Written, write: &WriteArguments, what: &str) -> Result<(), CommandError> {
+    if write.output == Format::Json {
+        return print_line(&json_line(written)?);
+    }
+    eprintln!("{what} in revision {}, commit {}", written.revision, written.commit);
+    Ok(())
+}
+
+/// Reads standard input. Returns it as text or, if it is not UTF-8, in base64.
+fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
+    let mut bytes = Vec::new();
+    let limit = MOST_VALUE_BYTES as u64 + 1;
+    std::io::stdin()
+        .take(limit)
+        .read_to_end(&mut bytes)
+        .map_err(|error| CommandError::file("cannot read standard input", &error, "give the value as an argument"))?;
+    if bytes.len() as u64 == limit {
+        let text = format!("the value has more than {MOST_VALUE_BYTES} bytes, which no node takes");
+        return Err(CommandError::new(Exit::Failed, text));
+    }
+    Ok(text_or_base64(&bytes))
+}
+
+/// Returns the text on one line, with at most 60 characters.
+fn shortened(text: &str) -> String {
+    let visible = |character: char| match character {
+        '\n' => '↵',
+        other if other.is_control() => ' ',
+        other => other,
+    };
+    let line: String = text.chars().map(visible).collect();
+    match line.char_indices().nth(60) {
+        Some((at, _)) => format!("{}…", &line[..at]),
+        None => line,
+    }
+}

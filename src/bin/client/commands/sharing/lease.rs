@@ -1,0 +1,106 @@
+//! `client lease`: leases views, which are paid in advance and spent without the cluster, and gives them back.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use image_cloud_base::protocol::rights::MOST_VIEWS;
+use image_cloud_base::units::format;
+use image_cloud_base::units::parse::{duration, whole};
+use image_cloud_client::sharing::Leased;
+use serde_json::json;
+
+use crate::commands::sharing::view::left;
+use crate::support::batch::answer;
+use crate::support::exit::{CommandError, Exit};
+use crate::support::identity::UserArguments;
+use crate::support::output::{Format, date};
+use crate::support::sealed_files::{self, ImagesArgument};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(before_help = "\
+Examples:
+  client lease locked.png --views 2 --for 24h --user bob
+  client lease received/ --views 1 --for 7d --user bob    one of each picture
+  client view --input locked.png --user bob --offline     spends one of them
+  client lease return locked.png --views 1 --user bob     if the owner allows it
+
+For the cluster leased views are spent at once, and stay spent when the lease is over. They are counted on this machine, which stops \
+accidents and thieves, but not the reader himself, who has the key.")]
+pub struct Arguments {
+    #[command(subcommand)]
+    pub command: Option<Command>,
+    #[command(flatten)]
+    pub images: ImagesArgument,
+    // `views` and `time` are required, but not with a subcommand: hence `Option`.
+    /// How many views, of each picture
+    #[arg(long, value_name = "N", required = true, value_parser = whole(1..=MOST_VIEWS))]
+    pub views: Option<u64>,
+    /// How long they may be used
+    #[arg(long = "for", value_name = "TIME", required = true, value_parser = duration)]
+    pub time: Option<Duration>,
+    #[command(flatten)]
+    pub user: UserArguments,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t, global = true)]
+    pub output: Format,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// Give leased views back that were not used
+    Return {
+        #[command(flatten)]
+        images: ImagesArgument,
+        /// How many views, of each picture
+        #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
+        views: u64,
+        #[command(flatten)]
+        user: UserArguments,
+    },
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let Arguments { command, images, views, time, user, output } = arguments;
+    if let Some(Command::Return { images, views, user }) = command {
+        return give_back(images, *views, user, target, *output).await;
+    }
+    let (Some(views), Some(time)) = (*views, *time) else {
+        return Err(CommandError::new(Exit::Usage, "use client lease locked.png --views 2 --for 24h"));
+    };
+    let person = user.open(target, None).await?;
+    let leased = RefCell::new(BTreeSet::new());
+    let lease = async |image: &Path| {
+        let file = sealed_files::find(image, &user.keys, target)?;
+        if !leased.borrow_mut().insert(file.image) {
+            return Err(CommandError::new(Exit::Usage, "the same picture is among the others"));
+        }
+        let Leased { until, answer } = person.lease(&file, views, time).await?;
+        let right = left(answer.right);
+        let leased = json!({
+            "image": file.image, "views": views, "until": until, "right": answer.right, "commit": answer.commit
+        });
+        Ok((leased, format!("leased {} until {}: {right}", format::count(views, "view", "views"), date(until))))
+    };
+    answer(&images.paths()?, "leased views of", *output, lease).await
+}
+
+async fn give_back(
+    images: &ImagesArgument,
+    views: u64,
+    user: &UserArguments,
+    target: &TargetArguments,
+    format: Format,
+) -> Result<(), CommandError> {
+    let person = user.open(target, None).await?;
+    let give_back = async |image: &Path| {
+        let file = sealed_files::find(image, &user.keys, target)?;
+        let (returned, answer) = person.give_back(&file, views).await?;
+        let line = format!("gave back {}: {}", format::count(returned, "view", "views"), left(answer.right));
+        Ok((answer, line))
+    };
+    answer(&images.paths()?, "gave back views of", format, give_back).await
+}

@@ -1,0 +1,15 @@
+//! Commands that share images and manage their permissions.
+
+pub mod album;
+pub mod fetch;
+pub mod grantee;
+pub mod inbox;
+pub mod inbox_selection;
+pub mod lease;
+pub mod rights;
+pub mod seal_and_offer;
+pub mod serve;
+pub mod share;
+pub mod share_links;
+pub mod view;
+pub mod view_history;

@@ -1,0 +1,114 @@
+//! `client share`: lock pictures, give people views of them, and offer them the files.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::units::parse::duration;
+use image_cloud_client::sharing::Sharing;
+use image_cloud_image::Preview;
+
+use crate::commands::sharing::rights::from_now;
+use crate::commands::sharing::seal_and_offer::{Extras, Sharer};
+use crate::commands::sharing::share_links::{self, LinkArgument};
+use crate::support::exit::{CommandError, Exit};
+use crate::support::files::{PicturesArgument, is_pipe};
+use crate::support::identity::UserArguments;
+use crate::support::image_job::{DeadlineArguments, Force, FormArgument, OutputArguments};
+use crate::support::seal::{Encryption, Owner, Readers, all_of, places, readers};
+use crate::support::target::TargetArguments;
+
+/// How much readers see of a picture that they have not opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum PreviewArgument {
+    /// Only light and colours
+    Blurred,
+    /// What is in the picture
+    Sharp,
+}
+
+impl From<PreviewArgument> for Preview {
+    fn from(argument: PreviewArgument) -> Self {
+        match argument {
+            PreviewArgument::Blurred => Preview::Blurred,
+            PreviewArgument::Sharp => Preview::Sharp,
+        }
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client share photo.jpg --to bob=3 --user alice
+  client share *.jpg --to bob=3,carol=1 --user alice
+  client share holiday.jpg --link Grandma=3 --expires 5d
+
+Encrypts each image on this machine, saves it beside the original as locked_NAME.png, and offers it for 30 days. The cluster keeps a copy \
+that only the readers can open, so this machine may be off when they fetch it. A picture that you have locked already is offered as it is, also if you name its original.")]
+pub struct Arguments {
+    #[command(flatten)]
+    pub pictures: PicturesArgument,
+    /// Whom they are for, and how often each may open them, as in bob=3,carol=1
+    #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = readers)]
+    pub to: Vec<Readers>,
+    /// Make a link for somebody who has no keys, as in Grandma=3: it opens the pictures in any browser
+    #[arg(long, value_name = "NAME[=VIEWS]")]
+    pub link: Vec<LinkArgument>,
+    /// The link sends the files themselves, not smaller copies without the place where they were taken
+    #[arg(long, requires = "link")]
+    pub original: bool,
+    /// Readers see a small preview of pictures that they have not opened: blurred, or with =sharp as it is
+    #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", conflicts_with = "no_keep")]
+    pub preview: Option<PreviewArgument>,
+    /// When the rights end, as in 7d
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub expires: Option<Duration>,
+    /// Has no effect: shared images are always encrypted on this machine
+    #[arg(long)]
+    pub local: bool,
+    /// Where the locked files go: a directory, or for one picture a file [default: beside the originals]
+    #[arg(short, long, value_name = "DIR")]
+    pub output: Option<PathBuf>,
+    /// How they are written
+    #[arg(long, value_enum, default_value_t)]
+    pub form: FormArgument,
+    /// The cluster keeps no copy: readers fetch from this machine, while `client serve` runs
+    #[arg(long)]
+    pub no_keep: bool,
+    #[command(flatten)]
+    pub deadline: DeadlineArguments,
+    #[command(flatten)]
+    pub user: UserArguments,
+}
+
+pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let Arguments { pictures, to, link, original, preview, expires, local: _, output, form, no_keep, deadline, user } =
+        arguments;
+    if pictures.paths().iter().chain(&output).any(|path| is_pipe(path)) {
+        let text = "a pipe cannot be shared: name files, which are handed out from where they are";
+        return Err(CommandError::new(Exit::Usage, text));
+    }
+    let output = OutputArguments { output, force: Force { force: false } };
+    let places = places(pictures.paths(), &output, |input| input.parent().unwrap_or(Path::new("")))?;
+    pictures.check()?;
+    let limits = target.limits();
+    let person = user.open(target, Some(deadline.deadline)).await?;
+    if !link.is_empty() {
+        share_links::share(pictures.paths(), &link, (expires, original), &person, &limits).await?;
+        if to.is_empty() {
+            return Ok(());
+        }
+    }
+    let sharing =
+        Sharing { to: all_of(&to)?, expires: expires.map(from_now), leases_returnable: false, form: form.into() };
+    let owner = Owner::new(Arc::new(person), sharing, Encryption::Local, limits.clone()).await?;
+    let extras = Extras { is_kept: !no_keep, preview: preview.map(Preview::from), album: None };
+    let sharer = Sharer::new(owner, extras, limits).await?;
+    sharer.share(&places).await?;
+    let name = user.user.map_or_else(String::new, |name| format!(" --user {name}"));
+    match sharer.is_kept() {
+        true => eprintln!("the cluster keeps them for 30 days: this machine may be off when they are fetched"),
+        false => eprintln!("they are handed out while `client serve{name}` runs"),
+    }
+    Ok(())
+}

@@ -1,0 +1,132 @@
+//! `client keys`: replaces, exports and imports the keys of a user.
+
+use std::fs::{File, OpenOptions};
+use std::io::{IsTerminal, Write, stdin};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::fs::sync_name;
+use image_cloud_client::api::fresh_id;
+use image_cloud_client::sharing::output_file::{Existing, Sink};
+use image_cloud_client::sharing::{PeopleError, Person};
+
+use crate::support::confirm::agrees;
+use crate::support::exit::{CommandError, Exit};
+use crate::support::identity::{KeyArguments, UserArguments};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client keys rotate --user alice
+  client keys export --user alice -o alice.toml   a copy for another machine
+  client keys import alice.toml
+  client keys reset alice                         if alice has lost all keys
+
+After a rotation, what is signed with the old keys is refused.")]
+pub struct Arguments {
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// Make new keys and put them in the place of the old ones
+    Rotate(UserArguments),
+    /// Write a copy of the keys, under their passphrase if they have one
+    Export {
+        /// Where the copy goes: a new file, which only you may read, or - for stdout
+        #[arg(short, long, value_name = "FILE")]
+        output: PathBuf,
+        #[command(flatten)]
+        user: UserArguments,
+    },
+    /// Take keys that were exported elsewhere
+    Import {
+        /// The copy, or - for stdin
+        #[arg(value_name = "FILE")]
+        input: PathBuf,
+        #[command(flatten)]
+        keys: KeyArguments,
+    },
+    /// Let somebody who has lost all keys register the same name again; for whoever administers
+    Reset {
+        /// Name or id
+        #[arg(value_name = "USER")]
+        user: String,
+        /// Do not ask at the terminal
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    match &arguments.command {
+        Command::Rotate(user) => rotate(user, target).await,
+        Command::Export { output, user } => {
+            if output.is_file() {
+                let text =
+                    format!("{} exists, and keys are written to a new file only: name one with -o", output.display());
+                return Err(CommandError::new(Exit::Failed, text));
+            }
+            let sink = Sink::check(output, Existing::Refuse)?;
+            let Person { identity, about, .. } = user.open(target, None).await?;
+            let mut copy = identity.file().clone();
+            // With this the other machine finds the cluster, too.
+            copy.joined = user.keys.store()?.joined(about.cluster_id)?;
+            let text = copy.text();
+            match &sink {
+                Sink::New(path) => write_new(path, &text)?,
+                pipe => drop(pipe.write(text.as_bytes())?),
+            }
+            let warning = if identity.file().is_locked() { "" } else { "; whoever reads it is you, so keep it well" };
+            eprintln!("wrote the keys of {} to {}{warning}", identity.name(), sink.name());
+            Ok(())
+        }
+        Command::Import { input, keys } => {
+            let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
+            let file = keys.store()?.import(input)?;
+            eprintln!("took the keys of {} (user {}) for cluster {}", file.name, file.user, file.cluster);
+            Ok(())
+        }
+        Command::Reset { user, yes } => reset(user, *yes, target).await,
+    }
+}
+
+async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let no_such_user = || PeopleError::NoSuchUser { name: name.to_owned() };
+    let user = cluster.user(None, fresh_id(), name).await?.ok_or_else(no_such_user)?;
+    let name = &user.name;
+    // Scripts are not asked.
+    if !yes && stdin().is_terminal() {
+        let consequence = format!("whoever registers as {name} next, within a week, is {name}, with all rights");
+        agrees(&consequence, "Is it sure that the person who asks is the right one?").await?;
+    }
+    cluster.reset(fresh_id(), user.id).await?;
+    eprintln!(
+        "{name} may have new keys for a week: `client register {name}` on the cluster's own machine; elsewhere `client invite {name}`, and \
+         `client join` there. Rights come back by it; pictures that the cluster keeps for {name} open with the old keys only, and must be \
+         offered again"
+    );
+    Ok(())
+}
+
+async fn rotate(user: &UserArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let mut person = user.open(target, None).await?;
+    let keys = person.rotate_keys().await?;
+    eprintln!("{} has new keys: {}", person.identity.name(), keys.id());
+    Ok(())
+}
+
+fn write_new(path: &Path, text: &str) -> Result<(), CommandError> {
+    let write = || {
+        let mut file: File = OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        sync_name(path)
+    };
+    write().map_err(|error: std::io::Error| {
+        CommandError::file(format!("cannot write {}", path.display()), &error, "name a new file with -o")
+    })
+}

@@ -1,0 +1,190 @@
+//! `client users`, `invite` and `expel`: show the users, invite new ones, and shut one out.
+
+use std::io::{IsTerminal, stdin, stdout};
+use std::time::Duration;
+
+use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::user::{Date, User};
+use image_cloud_base::time::unix_millis;
+use image_cloud_base::units::parse::duration;
+use image_cloud_client::Cluster;
+use image_cloud_client::api::fresh_id;
+use image_cloud_client::sharing::PeopleError;
+use tokio::time::sleep;
+
+use crate::commands::users::register::name;
+use crate::support::confirm::agrees;
+use crate::support::exit::{CommandError, Exit};
+use crate::support::identity::UserArguments;
+use crate::support::output::{Format, Room, date, json_line, new_table, print_line, print_table};
+use crate::support::target::TargetArguments;
+
+/// How often `client invite NAME` looks whether that user has joined.
+const LOOK: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client users
+  client users -o json")]
+pub struct UsersArguments {
+    #[command(flatten)]
+    pub user: UserArguments,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client invite bob                 prints a line for bob, who runs client join
+  client invite bob --for 1d
+  (umask 077; client invite > invitation.txt)       a secret for any name
+  (umask 077; client invite --read-only > look.token)    for Prometheus
+
+The line for bob registers him alone, once. It says where the cluster is, so he needs nothing else. Without a name, whoever has the secret \
+may register, once. Needs the admin token.")]
+pub struct InviteArguments {
+    /// Who is to join; nobody else can use the invitation
+    #[arg(value_name = "NAME", value_parser = name)]
+    pub name: Option<String>,
+    /// Print a token that can only look, as Prometheus does, instead of an invitation
+    #[arg(long, alias = "metrics", conflicts_with = "name")]
+    pub read_only: bool,
+    /// How long the invitation may be used
+    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = duration)]
+    pub time: Duration,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client expel mallory
+
+No request of that user is done any more, for good. Needs the admin token.")]
+pub struct ExpelArguments {
+    /// Name or id
+    #[arg(value_name = "USER")]
+    pub user: String,
+    /// Do not ask at the terminal
+    #[arg(short, long)]
+    pub yes: bool,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub async fn users(arguments: &UsersArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let users = fetch_users(&arguments.user, target.open(None)?).await?;
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&users)?);
+    }
+    let table = |room: Room| {
+        let mut table = new_table();
+        table.set_header(["NAME", "USER", "KEY", ""]);
+        for user in &users {
+            let state = match user.reset {
+                _ if user.is_expelled => "expelled".to_owned(),
+                Some(at) => format!("new keys since {}", date(at)),
+                None => String::new(),
+            };
+            table.add_row([user.name.clone(), room.id(user.id), user.keys.id().to_string(), state]);
+        }
+        table
+    };
+    let key = 2;
+    print_table(table, &[key])
+}
+
+async fn fetch_users(user: &UserArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
+    if user.user.is_none() {
+        match cluster.users(None, fresh_id()).await {
+            // These nodes refuse calls without a signature, so the call is repeated with the user's.
+            Err(error) if error.refusal() == Some(ProblemCode::Unauthorized) => {}
+            asked => return Ok(asked?),
+        }
+    }
+    let person = user.keys.of(cluster, user.user.as_deref()).await?;
+    Ok(person.cluster.users(Some(person.signer()), fresh_id()).await?)
+}
+
+pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    if arguments.read_only {
+        return print_look_token(arguments, target);
+    }
+    let (cluster, name) = (target.open(None)?, arguments.name.as_deref());
+    let invitation = cluster.invite(fresh_id(), arguments.time.as_millis() as u64, name).await?;
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&invitation)?);
+    }
+    if let (Some(name), Some(line)) = (name, &invitation.line) {
+        print_line(line)?;
+        eprintln!(
+            "send this line to {name}, who types `client join` and pastes it; it registers {name} alone, once, until {}",
+            date(invitation.until)
+        );
+        // Scripts do not wait.
+        return if stdout().is_terminal() { wait_for(name, &cluster, invitation.until).await } else { Ok(()) };
+    }
+    print_line(&invitation.invitation)?;
+    eprintln!(
+        "whoever shows this may register once, until {}; give it to one person, in a file of mode 0600",
+        date(invitation.until)
+    );
+    Ok(())
+}
+
+fn print_look_token(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let token = target.credentials()?.token.ok_or_else(|| {
+        let text = "the admin token is not here, from which this one follows: name its file with --admin-token-file";
+        CommandError::new(Exit::NotFound, text)
+    })?;
+    let token = token.for_looking();
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&serde_json::json!({ "token": token.secret() }))?);
+    }
+    print_line(token.secret())?;
+    eprintln!(
+        "whoever shows this may read /metrics, status and events, and nothing else, until there is a new admin token"
+    );
+    Ok(())
+}
+
+/// Waits until `name` has joined, and says so.
+async fn wait_for(name: &str, cluster: &Cluster, until: Date) -> Result<(), CommandError> {
+    eprintln!("{name} has not joined yet; Ctrl-C ends the waiting, not the invitation");
+    while unix_millis() < until.0 {
+        sleep(LOOK).await;
+        // The nodes may restart meanwhile.
+        if let Ok(Some(_)) = cluster.user(None, fresh_id(), name).await {
+            eprintln!("{name} has joined");
+            return Ok(());
+        }
+    }
+    Err(CommandError::new(
+        Exit::Failed,
+        format!("{name} has not joined in time: `client invite {name}` makes another invitation"),
+    ))
+}
+
+pub async fn expel(arguments: &ExpelArguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let no_such_user = || PeopleError::NoSuchUser { name: arguments.user.clone() };
+    let user = cluster.user(None, fresh_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
+    // Scripts are not asked.
+    if !arguments.yes && stdin().is_terminal() {
+        let consequence =
+            format!("{} will never open a picture again, and nobody opens the pictures of {0}", user.name);
+        agrees(&consequence, "Expel this user for good?").await?;
+    }
+    let expelled = cluster.expel(fresh_id(), user.id).await?;
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&expelled)?);
+    }
+    eprintln!("expelled {} (user {})", user.name, user.id);
+    Ok(())
+}

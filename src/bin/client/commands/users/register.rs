@@ -1,0 +1,118 @@
+//! `client register`: become a user of the cluster.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use image_cloud_base::config::secrets::read_secret;
+use image_cloud_base::protocol::invitation::{InvitationLine, NoInvitation};
+use image_cloud_base::protocol::user::check_name;
+use image_cloud_client::sharing::{self, Newcomer};
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::identity::{KeyArguments, identity_of};
+use crate::support::output::{Format, json_line, print_line};
+use crate::support::target::TargetArguments;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(before_help = "\
+Examples:
+  client register alice
+  client register alice --passphrase     puts the keys under one
+  client register alice --invitation-file invitation.txt
+
+The keys are made here and never leave this machine; the cluster gets their public halves. A cluster on another machine needs an \
+invitation.")]
+pub struct Arguments {
+    /// The name, which goes to the first who takes it
+    #[arg(value_name = "NAME", value_parser = name)]
+    pub name: String,
+    /// A file (mode 0600) with the secret that `client invite` printed
+    #[arg(long, value_name = "FILE")]
+    pub invitation_file: Option<PathBuf>,
+    /// Put the keys under a passphrase
+    #[arg(long)]
+    pub passphrase: bool,
+    #[command(flatten)]
+    pub keys: KeyArguments,
+    /// Form of the result
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: Format,
+}
+
+pub fn name(text: &str) -> Result<String, String> {
+    check_name(text).map(|()| text.to_owned())
+}
+
+/// Finds the invitation in a text: people may copy the whole sentence that `client invite` prints.
+fn invitation_in(text: &str) -> Option<String> {
+    let is_one = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == 24);
+    text.split(|letter: char| letter.is_whitespace() || "\"'“”".contains(letter)).find(is_one).map(str::to_owned)
+}
+
+pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+    let Arguments { name, invitation_file, keys, .. } = arguments;
+    let invitation = invitation_file.as_deref().map(invitation_of).transpose()?;
+    let cluster = target.open(None)?;
+    let about = identity_of(&cluster).await?;
+    let store = keys.store()?;
+    let mut newcomer = Newcomer { name, invitation, passphrase: None };
+    // Check first that the name can be registered, before the user types a passphrase.
+    sharing::may_register(&cluster, &about, &store, &newcomer).await?;
+    // `--passphrase-file` implies `--passphrase`.
+    if arguments.passphrase || keys.passphrase_file.is_some() {
+        newcomer.passphrase = Some(keys.new_passphrase(name)?);
+    }
+    let ask = |name: &str| keys.passphrase(name);
+    let (identity, registered) = sharing::register(&cluster, &about, &store, newcomer, &ask).await?;
+    store.remember(&cluster, &about)?;
+    if arguments.output == Format::Json {
+        return print_line(&json_line(&registered)?);
+    }
+    eprintln!("registered {name} as user {}", identity.user());
+    advise_copy(name);
+    Ok(())
+}
+
+/// Reads the secret from the file that `--invitation-file` names.
+fn invitation_of(path: &Path) -> Result<String, CommandError> {
+    let text = read_secret(path)?;
+    invitation_in(&text).ok_or_else(|| {
+        let path = path.display();
+        CommandError::new(
+            Exit::Usage,
+            match text.parse::<InvitationLine>() {
+                Err(NoInvitation::Missing) => {
+                    format!("there is no invitation in {path}: it is one word of 32 characters")
+                }
+                _ => format!("{path} has a line for `client join`: type `client join {path}`"),
+            },
+        )
+    })
+}
+
+/// Says what a new user should do at once.
+pub fn advise_copy(name: &str) {
+    eprintln!(
+        "now keep a copy of your keys elsewhere: `client keys export --user {name} -o {name}.toml`; pictures that are \
+         kept for you open with them alone"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invitation_is_found_however_it_was_copied() {
+        let invitation = BASE64_STANDARD.encode([251; 24]);
+        for text in [
+            invitation.clone(),
+            format!("\"{invitation}\"\r\n"),
+            format!("{invitation}\nwhoever shows this may register once"),
+        ] {
+            assert_eq!(invitation_in(&text).as_ref(), Some(&invitation), "{text}");
+        }
+        assert_eq!(invitation_in("whoever shows this may register once"), None);
+    }
+}

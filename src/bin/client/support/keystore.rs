@@ -1,0 +1,29 @@
+//! The `--keys` flag and the default location of the keystore.
+
+use std::path::PathBuf;
+
+use image_cloud_client::keystore::KeyStore;
+
+use crate::support::exit::{CommandError, Exit};
+
+/// Where keys are, and what is kept beside them.
+#[derive(Clone, Debug, clap::Args)]
+pub struct StoreArguments {
+    /// The directory of your keys [default: image-cloud in $XDG_DATA_HOME, else ~/.local/share/image-cloud]
+    #[arg(long, env = "CLOUD_KEYS", value_name = "DIR", help_heading = "Keys")]
+    pub keys: Option<PathBuf>,
+}
+
+impl StoreArguments {
+    pub fn open(&self) -> Result<KeyStore, CommandError> {
+        Ok(KeyStore::open(&self.directory()?)?)
+    }
+
+    pub fn directory(&self) -> Result<PathBuf, CommandError> {
+        let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let shared = || set("XDG_DATA_HOME").filter(|path| path.is_absolute());
+        let data = || shared().or_else(|| Some(set("HOME")?.join(".local/share")));
+        let directory = self.keys.clone().or_else(|| Some(data()?.join("image-cloud")));
+        directory.ok_or_else(|| CommandError::new(Exit::Usage, "where are the keys? Name the directory with --keys"))
+    }
+}

@@ -1,0 +1,15 @@
+//! Helpers that several commands share: output, exit codes, cluster selection and file handling.
+
+pub mod batch;
+pub mod confirm;
+pub mod exit;
+pub mod files;
+pub mod identity;
+pub mod image_job;
+pub mod keystore;
+pub mod output;
+mod output_format;
+pub mod seal;
+pub mod sealed_files;
+pub mod signals;
+pub mod target;

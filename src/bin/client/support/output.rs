@@ -1,0 +1,146 @@
+//! Prints results to stdout, as a table or as JSON.
+
+use std::io::{self, IsTerminal, Write};
+
+use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
+use serde::Serialize;
+use serde_json::Value;
+
+pub use super::output_format::Format;
+
+use image_cloud_base::protocol::user::Date;
+use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::time;
+use image_cloud_base::units::format;
+
+use crate::support::exit::{CommandError, Exit};
+
+/// Writes a line to stdout. If the reader has closed the pipe, the program ends without a message.
+pub fn print_line(text: &str) -> Result<(), CommandError> {
+    print_bytes(format!("{text}\n").as_bytes())
+}
+
+/// Writes bytes to stdout, like [`print_line`].
+pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => CommandError::quiet(Exit::Failed),
+        _ => CommandError::new(Exit::Failed, format!("cannot write to stdout: {error}")),
+    })
+}
+
+/// Returns the value as one line of JSON.
+pub fn json_line(value: &impl Serialize) -> Result<String, CommandError> {
+    serde_json::to_string(value)
+        .map_err(|error| CommandError::new(Exit::Failed, format!("the result is no JSON: {error}")))
+}
+
+/// How much room the terminal has for a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    /// The whole table fits.
+    Enough,
+    /// The terminal is too narrow for all: use short words and short ids.
+    Little,
+}
+
+impl Room {
+    /// How many digits of an id are shown on a narrow terminal. They are enough to name a picture.
+    const DIGITS: usize = 12;
+
+    /// Returns the id, shortened if there is little room.
+    pub fn id(self, id: impl ToString) -> String {
+        let mut id = id.to_string();
+        if self == Room::Little {
+            id.truncate(Room::DIGITS);
+        }
+        id
+    }
+}
+
+/// Prints a table that fits the terminal. Pipes and files get the whole table.
+pub fn print_table(table: impl Fn(Room) -> Table, optional_columns: &[usize]) -> Result<(), CommandError> {
+    print_line(&fitting(table, optional_columns, terminal_width()).to_string())
+}
+
+/// Returns a table that is at most `width` wide. A table that is too wide is built again with [`Room::Little`]. Then it loses the
+/// columns in `optional_columns`, in this order, until it fits. As a last resort its cells are wrapped.
+pub fn fitting(table: impl Fn(Room) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
+    let is_too_wide = |table: &Table, width: u16| {
+        // The first line is a border.
+        table.lines().next().is_some_and(|border| border.chars().count() > usize::from(width))
+    };
+    let whole = table(Room::Enough);
+    let Some(width) = width.filter(|width| is_too_wide(&whole, *width)) else { return whole };
+    let mut table = table(Room::Little);
+    for column in optional_columns {
+        if !is_too_wide(&table, width) {
+            break;
+        }
+        if let Some(column) = table.column_mut(*column) {
+            column.set_constraint(ColumnConstraint::Hidden);
+        }
+    }
+    if is_too_wide(&table, width) {
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+    }
+    table
+}
+
+/// Prints named values: one row each, or one JSON object.
+pub fn print_values(values: &impl Serialize, format: Format) -> Result<(), CommandError> {
+    if format == Format::Json {
+        return print_line(&json_line(values)?);
+    }
+    let values = serde_json::to_value(values)
+        .map_err(|error| CommandError::new(Exit::Failed, format!("the result is no table: {error}")))?;
+    print_table(|room| table_of_values(&values, room), &[])
+}
+
+fn table_of_values(values: &Value, room: Room) -> Table {
+    // No number has 32 digits, so a text of this length is an id.
+    let is_id = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let mut table = new_table();
+    if let Value::Object(fields) = values {
+        for (name, value) in fields {
+            let text = match value {
+                Value::String(id) if is_id(id) => room.id(id),
+                Value::String(text) => text.clone(),
+                Value::Null => "-".into(),
+                Value::Array(items) if items.is_empty() => "-".into(),
+                Value::Array(items) => items.iter().map(text_of).collect::<Vec<_>>().join("\n"),
+                other => other.to_string(),
+            };
+            table.add_row([name.replace('_', " "), text]);
+        }
+    }
+    table
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Returns an empty table. Its cells have colours only on a terminal, and not if `NO_COLOR` is set.
+pub fn new_table() -> Table {
+    let mut table = Table::new();
+    table.load_style(presets::UTF8_FULL_CONDENSED);
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    if no_color || !io::stdout().is_terminal() {
+        table.force_no_tty();
+    }
+    table
+}
+
+/// Formats the size of a file: see [`words::size`].
+pub fn size(bytes: usize) -> String {
+    format::size(bytes as u64)
+}
+
+/// Formats a date: see [`time::local_date`].
+pub fn date(date: Date) -> String {
+    time::local_date(date.0)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,241 @@
+//! Finds the cluster to call: `--nodes`, else CLOUD_NODES, else the cluster that `cloud-node up` runs here, else the configuration file,
+//! else 127.0.0.1:8001 to 8003 if a node runs there, else the cluster that this machine has joined.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use image_cloud_base::config::secrets::JoinedCluster;
+use image_cloud_base::config::{ClusterConfig, from_home};
+use image_cloud_client::api::{find_scheme, is_reached, node_runs_at};
+use image_cloud_client::keystore::{KeyStore, only_one};
+use image_cloud_client::runner::Chosen;
+use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
+use image_cloud_image::Limits;
+
+use crate::support::exit::{CommandError, Exit};
+use crate::support::keystore::StoreArguments;
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct TargetArguments {
+    /// The nodes, with commas between them, as in 10.0.0.1:8001,10.0.0.2:8001; port 8001 may be left out
+    #[arg(
+        long,
+        global = true,
+        env = "CLOUD_NODES",
+        value_delimiter = ',',
+        value_name = "URL",
+        help_heading = "Cluster"
+    )]
+    pub nodes: Vec<String>,
+    /// Take the nodes from this file [default: config/cluster.toml or cluster.toml here, or the cluster that `cloud-node up` made here, else 127.0.0.1:8001 to 8003, else the cluster that you have joined]
+    #[arg(long, global = true, env = "CLOUD_CONFIG", value_name = "FILE", help_heading = "Cluster")]
+    pub config: Option<PathBuf>,
+    /// The certificate of the cluster's authority, for nodes with TLS [default: ca.pem beside the admin token]
+    #[arg(long, global = true, env = "CLOUD_CA", value_name = "FILE", help_heading = "Cluster")]
+    pub ca: Option<PathBuf>,
+    /// The file of the cluster's admin token [default: admin.token in the secrets of the configuration, as in data/cluster]
+    #[arg(long, global = true, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
+    pub admin_token_file: Option<PathBuf>,
+    /// The directory of keys that the command names, beside which joined clusters are remembered.
+    #[arg(skip)]
+    pub keys: Option<PathBuf>,
+}
+
+impl TargetArguments {
+    /// Creates the client; no request is sent yet.
+    pub fn open(&self, request_deadline: Option<Duration>) -> Result<Cluster, CommandError> {
+        let mut settings = self.settings()?;
+        if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
+            eprintln!(
+                "warning: {} is not encrypted, so the admin token is not sent there: use an https address, or that of loopback on the \
+                 node's machine",
+                node.url
+            );
+        }
+        settings.request_deadline = request_deadline.unwrap_or(settings.request_deadline);
+        settings.on_wait = |why| eprintln!("client: waiting: {why}");
+        Ok(Cluster::new(settings)?)
+    }
+
+    /// Returns the addresses of the nodes, and the credentials for them.
+    pub fn settings(&self) -> Result<ClientSettings, CommandError> {
+        let mut credentials = self.credentials()?;
+        let mut nodes;
+        if self.names_nodes() {
+            // An empty variable counts as unset.
+            let named = self.nodes.iter().filter(|text| !text.trim().is_empty());
+            nodes = named.map(|text| text.parse()).collect::<Result<_, _>>()?;
+            credentials.cluster = None;
+            self.add_joined(&mut nodes, &mut credentials)?;
+        } else {
+            let chosen = Chosen::load(self.config.as_deref(), None)?;
+            match &self.joined_cluster(&chosen)?[..] {
+                [] => nodes = NodeAddress::configured(&chosen.config),
+                joined => {
+                    nodes = nodes_of(joined);
+                    self.trust(joined, &mut credentials);
+                }
+            }
+        }
+        // A configuration says which addresses use TLS. Addresses in `--nodes` may have no scheme, so it must be found out.
+        let may_lack_scheme = !self.nodes.is_empty() && !self.nodes.iter().any(|text| text.contains("://"));
+        if may_lack_scheme && !credentials.authorities.is_empty() {
+            find_scheme(&mut nodes);
+        }
+        let answer_limit = self.limits().file_bytes();
+        Ok(ClientSettings { credentials, answer_limit, ..ClientSettings::new(nodes, rand::random()) })
+    }
+
+    /// Returns the cluster that this machine has joined, if no cluster of this machine is meant: none is configured or has data here, and none
+    /// runs at the usual addresses. There are several if they have the same address.
+    fn joined_cluster(&self, Chosen { config, file }: &Chosen) -> Result<Vec<JoinedCluster>, CommandError> {
+        let is_elsewhere = config.nodes.iter().any(|node| !node.http.is_loopback());
+        if file.is_some() || is_elsewhere || config.secrets_directory().exists() {
+            return Ok(Vec::new());
+        }
+        let joined = self.joined();
+        let runs_here = || config.nodes.iter().any(|node| node_runs_at(&node.http.to_string()));
+        if matches!(&joined, Ok(joined) if joined.is_empty()) || runs_here() {
+            return Ok(Vec::new());
+        }
+        only_one(joined?).map_err(|several| {
+            let users = |cluster| self.keys().ok()??.names(cluster).ok();
+            let choice = |joined: &JoinedCluster| {
+                let users = users(joined.cluster).unwrap_or_default().join(", ");
+                format!("--nodes {} (with keys of {users})", joined.nodes[0])
+            };
+            let choices = several.iter().map(choice).collect::<Vec<_>>().join(" or ");
+            let text = format!(
+                "this machine has joined {} clusters: add {choices}; CLOUD_NODES does so for a whole terminal",
+                several.len()
+            );
+            CommandError::new(Exit::Usage, text)
+        })
+    }
+
+    /// Adds what this machine knows of the cluster to which these addresses belong: its authority, and its other nodes if the named ones are
+    /// away. At an unknown address there may be a joined cluster that has moved.
+    fn add_joined(
+        &self,
+        nodes: &mut Vec<NodeAddress>,
+        credentials: &mut ClientCredentials,
+    ) -> Result<(), CommandError> {
+        if !nodes.iter().any(|node| node.url.starts_with("https:")) {
+            return Ok(());
+        }
+        let joined = self.joined()?;
+        let is_named = |cluster: &&JoinedCluster| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
+        let named: Vec<JoinedCluster> = joined.iter().filter(is_named).cloned().collect();
+        if named.is_empty() {
+            if credentials.authorities.is_empty() {
+                credentials.authorities = joined.iter().flat_map(JoinedCluster::authorities).collect();
+            }
+            return Ok(());
+        }
+        self.trust(&named, credentials);
+        if !nodes.iter().any(|node| is_reached(&node.url)) {
+            *nodes = nodes_of(&named);
+        }
+        Ok(())
+    }
+
+    /// Trusts the authorities of these clusters, unless `--ca` names another.
+    fn trust(&self, clusters: &[JoinedCluster], credentials: &mut ClientCredentials) {
+        let authorities: Vec<_> = clusters.iter().flat_map(JoinedCluster::authorities).collect();
+        if self.ca.is_some() || credentials.authorities.iter().any(|known| authorities.contains(known)) {
+            return;
+        }
+        // The credentials that were found here are those of another cluster, which must not see its token.
+        *credentials = ClientCredentials {
+            authorities,
+            token: credentials.token.take().filter(|_| self.admin_token_file.is_some()),
+            cluster: None,
+        };
+    }
+
+    /// The clusters that this machine has joined.
+    fn joined(&self) -> Result<Vec<JoinedCluster>, CommandError> {
+        self.keys()?.map_or(Ok(Vec::new()), |keys| Ok(keys.clusters()?))
+    }
+
+    /// The keys on this machine, beside which the joined clusters are remembered. None before the first keys, and without a home directory.
+    fn keys(&self) -> Result<Option<KeyStore>, CommandError> {
+        let named =
+            || std::env::var_os("CLOUD_KEYS").filter(|path| !path.is_empty()).map(|path| from_home(path.into()));
+        let keys = StoreArguments { keys: self.keys.clone().or_else(named) };
+        match keys.directory() {
+            Ok(directory) if directory.exists() => Ok(Some(KeyStore::open(&directory)?)),
+            _ => Ok(None),
+        }
+    }
+
+    fn names_nodes(&self) -> bool {
+        self.nodes.iter().any(|text| !text.trim().is_empty())
+    }
+
+    /// The limits for pictures on this machine: the configured ones, or the defaults if the configuration is missing or broken.
+    pub fn limits(&self) -> Limits {
+        let limits = ClusterConfig::load(self.config.as_deref()).unwrap_or_default().limits;
+        Limits::configured(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
+    }
+
+    /// Finds the credentials. With `--nodes` no configuration is needed, so a broken one is ignored.
+    pub fn credentials(&self) -> Result<ClientCredentials, CommandError> {
+        let config = ClusterConfig::load(self.config.as_deref()).unwrap_or_default();
+        Ok(ClientCredentials::found(&config, self.admin_token_file.as_deref(), self.ca.as_deref())?)
+    }
+}
+
+/// The nodes of these clusters, each once.
+fn nodes_of(clusters: &[JoinedCluster]) -> Vec<NodeAddress> {
+    let urls: BTreeSet<&String> = clusters.iter().flat_map(|cluster| &cluster.nodes).collect();
+    urls.into_iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn named_nodes_come_before_the_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cluster.toml");
+        std::fs::write(&path, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
+        let from = |nodes: &[&str]| {
+            let nodes = nodes.iter().map(|&text| text.to_owned()).collect();
+            let target = TargetArguments { nodes, config: Some(path.clone()), ..TargetArguments::default() };
+            target.settings().map(|settings| settings.nodes)
+        };
+        let file = from(&[]).unwrap();
+        assert_eq!((file[0].node, file[0].url.as_str()), (Some(NodeId(7)), "http://127.0.0.1:9999"));
+        let named = from(&["127.0.0.1:1", "", "http://127.0.0.1:2"]).unwrap();
+        let urls: Vec<_> = named.iter().map(|node| node.url.as_str()).collect();
+        assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
+        assert_eq!(from(&["nonsense::"]).unwrap_err().exit, Exit::Usage);
+    }
+
+    /// The client may send, read and open whatever the nodes of its configuration may seal.
+    #[test]
+    fn the_limits_are_those_of_the_configuration() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cluster.toml");
+        let limits = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            let config = Some(path.clone());
+            TargetArguments { config, ..TargetArguments::default() }.limits()
+        };
+        assert_eq!(limits(""), Limits::default());
+        let raised = limits("[limits]\nsealed_mib = 500\noriginal_mib = 200\nmegapixels = 300\nside = 40000\n");
+        assert_eq!((raised.sealed_bytes, raised.original_bytes), (500 << 20, 200 << 20));
+        assert_eq!((raised.pixels, raised.side), (300_000_000, 40_000));
+    }
+
+    #[test]
+    fn a_named_file_that_is_missing_is_not_found() {
+        let missing = TargetArguments { config: Some("no/such.toml".into()), ..TargetArguments::default() };
+        assert_eq!(missing.settings().unwrap_err().exit, Exit::NotFound);
+    }
+}

@@ -1,0 +1,216 @@
+//! What any program can rely on that speaks standard HTTP: `curl`, Python's `requests`, browsers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use image_cloud_base::protocol::job::route as job;
+use image_cloud_base::protocol::kv::route as kv;
+use reqwest::header::{ALLOW, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use serde_json::{Value, json};
+use testkit::{DEADLINE, TestCluster};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// An answer as it was sent over the wire.
+#[derive(Debug)]
+struct Answer {
+    status: String,
+    headers: BTreeMap<String, String>,
+    body: String,
+}
+
+/// Sends a request as the oldest clients do, with the first line alone. Reads the answer until it has the words `until`, or else until the
+/// node closes the connection.
+async fn ask_in_http_1_0(cluster: &TestCluster, line: &str, until: Option<&str>) -> Answer {
+    let mut stream = TcpStream::connect(cluster.http_address(1)).await.unwrap();
+    stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    let mut bytes = Vec::new();
+    let read = async {
+        while stream.read_buf(&mut bytes).await.unwrap() > 0 {
+            if until.is_some_and(|words| String::from_utf8_lossy(&bytes).contains(words)) {
+                break;
+            }
+        }
+    };
+    timeout(DEADLINE, read).await.unwrap_or_else(|_| panic!("{line}: the answer does not end"));
+    let answer = String::from_utf8(bytes).unwrap();
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut lines = head.lines();
+    let status = lines.next().unwrap().to_owned();
+    let headers = lines.map(|line| line.split_once(": ").unwrap()).map(|(name, value)| (name.into(), value.into()));
+    Answer { status, headers: headers.collect(), body: body.to_owned() }
+}
+
+async fn json_of(response: reqwest::Response) -> Value {
+    serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
+}
+
+/// Sets a key, and returns the revision of this write.
+async fn put(cluster: &TestCluster, key: &str) -> u64 {
+    let request = reqwest::Client::new().put(format!("{}{}/{key}", cluster.url(1), kv::KV)).body("blue");
+    json_of(request.send().await.unwrap()).await["revision"].as_u64().unwrap()
+}
+
+/// The promise, for every path: HEAD returns the same head as GET, without the body, and ends even where GET is a stream. A request with a
+/// wrong method gets the list of the right ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn head_works_wherever_get_does_and_a_wrong_method_is_told_the_right_ones() {
+    let cluster = TestCluster::single("").await;
+    put(&cluster, "color").await;
+    let document = json_of(reqwest::get(cluster.url(1) + job::OPENAPI).await.unwrap()).await;
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        let mut methods: BTreeSet<String> =
+            operations.as_object().unwrap().keys().map(|method| method.to_uppercase()).collect();
+        let path = path.replace("{key}", "color");
+        if methods.contains("GET") {
+            methods.insert("HEAD".to_owned());
+            let until = (path == kv::WATCH).then_some("watching");
+            let got = ask_in_http_1_0(&cluster, &format!("GET {path}"), until).await;
+            let head = ask_in_http_1_0(&cluster, &format!("HEAD {path}"), None).await;
+            assert_eq!((&head.status, head.body.as_str()), (&got.status, ""), "{path}");
+            assert!(head.headers.keys().eq(got.headers.keys()), "{path}: {head:?}, {got:?}");
+            assert_eq!(head.headers["content-type"], got.headers["content-type"], "{path}");
+            if path.ends_with("color") || path == job::OPENAPI {
+                assert_eq!(head.headers["content-length"], got.body.len().to_string(), "{path}");
+            }
+        }
+        let wrong = reqwest::Client::new().patch(cluster.url(1) + path.as_str()).send().await.unwrap();
+        assert_eq!(wrong.status().as_u16(), 405, "{path}");
+        assert_eq!(wrong.headers()[CONTENT_TYPE], "application/problem+json", "{path}");
+        let allowed = wrong.headers()[ALLOW].to_str().unwrap();
+        assert_eq!(allowed.split(", ").map(str::to_owned).collect::<BTreeSet<_>>(), methods, "{path}");
+    }
+}
+
+/// The promise: a browser's `EventSource` connects again with the last id that it saw. It misses no event, or is told that it has.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
+    let cluster = TestCluster::single("").await;
+    let first = put(&cluster, "a").await;
+    put(&cluster, "b").await;
+    let last = put(&cluster, "c").await;
+    let watch = |after: u64, last_event_id: &str| {
+        let request = reqwest::Client::new().get(format!("{}{}?after={after}", cluster.url(1), kv::WATCH));
+        request.header("last-event-id", last_event_id).send()
+    };
+    for (after, last_event_id, key) in [(last, first.to_string(), "b"), (first - 1, String::new(), "a")] {
+        let mut stream = watch(after, &last_event_id).await.unwrap();
+        let mut text = String::new();
+        while !text.contains("data: ") || !text.ends_with("\n\n") {
+            let piece = timeout(DEADLINE, stream.chunk()).await.expect("it is told").unwrap();
+            text += std::str::from_utf8(&piece.expect("the stream goes on")).unwrap();
+        }
+        let told = text.lines().find_map(|line| line.strip_prefix("data: ")).unwrap();
+        assert_eq!(serde_json::from_str::<Value>(told).unwrap()["key"], key, "{text}");
+    }
+    let refused = watch(last, "yesterday").await.unwrap();
+    assert_eq!(refused.status().as_u16(), 400);
+    let detail = json_of(refused).await["detail"].to_string();
+    assert!(detail.contains("last-event-id") && detail.contains("yesterday"), "{detail}");
+
+    // More changes than a node keeps.
+    let operations: Vec<Value> =
+        (0..256).map(|key| json!({"op": "put", "key": key.to_string(), "value": ""})).collect();
+    let batch = json!({"operations": operations}).to_string();
+    for _ in 0..30 {
+        assert_eq!(cluster.post_json(1, kv::KV, &batch).await.status().as_u16(), 200);
+    }
+    let by_header = watch(last + 30, &first.to_string()).await.unwrap();
+    let by_query = watch(first, "").await.unwrap();
+    assert_eq!((by_header.status().as_u16(), by_query.status().as_u16()), (410, 410));
+    assert_eq!(json_of(by_header).await, json_of(by_query).await);
+}
+
+/// The promise: a write that is repeated with its id in another form is not done again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_id_is_the_same_in_each_form() {
+    let cluster = TestCluster::single("").await;
+    let forms = [
+        "0123456789abcdef0123456789abcdef",
+        "0123456789ABCDEF0123456789ABCDEF",
+        "01234567-89ab-cdef-0123-456789abcdef",
+        "\"01234567-89AB-CDEF-0123-456789ABCDEF\"",
+        "\"0123456789abcdef0123456789abcdef\"",
+    ];
+    for form in forms {
+        let request = reqwest::Client::new().post(format!("{}{}/visits?add=1", cluster.url(1), kv::KV));
+        let answer = json_of(request.header(job::REQUEST_ID, form).send().await.unwrap()).await;
+        assert_eq!(answer["results"], json!([{"sum": 1}]), "{form}: {answer}");
+    }
+}
+
+/// The promise: a client that has the document does not get it again, in whatever form it or a cache on the way sends the tag.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_known_document_is_not_sent_again() {
+    let cluster = TestCluster::single("").await;
+    let ask = async |names: &[&str]| {
+        let request = reqwest::Client::new().get(cluster.url(1) + job::OPENAPI);
+        names.iter().fold(request, |request, name| request.header(IF_NONE_MATCH, *name)).send().await.unwrap()
+    };
+    let served = ask(&[]).await;
+    let tag = served.headers()[ETAG].to_str().unwrap();
+    let (weak, list) = (format!("W/{tag}"), format!("\"other\", W/\"an,other\",{tag}"));
+    for names in [&["*"][..], &[tag], &[&weak], &[&list], &["\"other\"", &weak]] {
+        let known = ask(names).await;
+        assert_eq!((known.status().as_u16(), &known.headers()[ETAG]), (304, &served.headers()[ETAG]), "{names:?}");
+    }
+    for other in ["\"other\"", "W/\"*\"", tag.trim_matches('"'), "\"a,*,b\""] {
+        assert_eq!(ask(&[other]).await.status().as_u16(), 200, "{other}");
+    }
+}
+
+/// The promise: load balancers and scripts that speak HTTP/1.0 are answered, without a `Host` header and without chunks. JSON is accepted
+/// with the content type of `curl -d`, which is that of a form.
+#[tokio::test(flavor = "multi_thread")]
+async fn simple_clients_are_understood() {
+    let cluster = TestCluster::single("").await;
+    let ready = ask_in_http_1_0(&cluster, &format!("GET {}", job::READYZ), None).await;
+    assert_eq!((ready.status.as_str(), ready.body.as_str()), ("HTTP/1.0 200 OK", "ready\n"));
+    let stream = ask_in_http_1_0(&cluster, &format!("GET {}?after=0", kv::WATCH), Some("watching")).await;
+    assert!(!stream.headers.contains_key("transfer-encoding") && stream.body.starts_with("id: 0\n"), "{stream:?}");
+
+    let batch = r#"{"operations": [{"op": "put", "key": "color", "value": "blue"}]}"#;
+    let form = "application/x-www-form-urlencoded";
+    let request = reqwest::Client::new().post(cluster.url(1) + kv::KV).header(CONTENT_TYPE, form).body(batch);
+    assert_eq!(request.send().await.unwrap().status().as_u16(), 200);
+    let request = reqwest::Client::new().post(cluster.url(1) + job::FAIL).header(CONTENT_TYPE, form);
+    let request = request.bearer_auth(cluster.admin_token().secret()).body(r#"{"duration_ms": 1}"#);
+    assert_eq!(request.send().await.unwrap().status().as_u16(), 202);
+}
+
+/// A form on a foreign page can send JSON as plain text, without a preflight request. `null` is the origin of a sandboxed page.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_form_on_a_foreign_page_changes_nothing() {
+    let cluster = TestCluster::single("").await;
+    put(&cluster, "mine").await;
+    let url = cluster.url(1) + kv::KV;
+    let http = reqwest::Client::new();
+    let write = async |origin: &str| {
+        let form = http.post(&url).header("origin", origin).header(CONTENT_TYPE, "text/plain");
+        let written = form.body(r#"{"operations":[{"op":"delete","key":"mine"}]}"#).send().await.unwrap();
+        written.status().as_u16()
+    };
+    for foreign in ["http://evil.example", "null", "http://127.0.0.1:1"] {
+        assert_eq!(write(foreign).await, 403, "{foreign}");
+    }
+    assert_eq!(http.get(format!("{url}/mine")).send().await.unwrap().status().as_u16(), 200, "it is still there");
+    assert_eq!(write(&cluster.url(1)).await, 200, "its own pages may");
+}
+
+/// With `*` in its conditions, a write does not overwrite a key, or does not create one, as the standard says.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_heeds_the_conditions_in_its_head() {
+    let cluster = TestCluster::single("").await;
+    let url = format!("{}{}/color", cluster.url(1), kv::KV);
+    let http = reqwest::Client::new();
+    let put = async |condition, tag: &str, value: &'static str| {
+        http.put(&url).header(condition, tag).body(value).send().await.unwrap().status().as_u16()
+    };
+    assert_eq!(put(IF_MATCH, "*", "red").await, 412, "there is none yet");
+    assert_eq!(put(IF_NONE_MATCH, "*", "blue").await, 200);
+    assert_eq!(put(IF_NONE_MATCH, "*", "green").await, 412);
+    assert_eq!(put(IF_MATCH, "\"a\"", "green").await, 400, "a value has no tag");
+    assert_eq!(http.get(&url).send().await.unwrap().text().await.unwrap(), "blue");
+    let removed = http.delete(&url).header(IF_MATCH, "*").send().await.unwrap();
+    assert_eq!(removed.status().as_u16(), 200);
+}
