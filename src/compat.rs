@@ -46,13 +46,13 @@ pub mod client {
         }
 
         pub mod audit {
-            pub use image_cloud_client::sharing::audit::{AuditFault, ReportedImage, verify};
+            pub use image_cloud_client::sharing::audit::{AuditFault, ReportedImage, ReportedImage as Told, verify};
         }
 
         pub mod keys {
             pub use image_cloud_client::keystore::{
-                AskPassphrase, Identity, JournalEntry, KeptPicture, KeyStore, Lease, LeaseError, LeaseStore,
-                OriginalHash, StoredLeases, only_one,
+                AskPassphrase, Identity, JournalEntry, JournalEntry as Journalled, KeptPicture, KeyStore, Lease,
+                LeaseError, LeaseStore, OriginalHash, StoredLeases, StoredLeases as Leased, only_one,
             };
         }
 
@@ -81,6 +81,7 @@ pub mod config {
             SECRET_BYTES, SecretDirectory, SecretsError, Validity, cluster_of_authority, has_authority_key, is_bundle,
             leave_no_core_dump, node_name, node_of_name, of_bundle, of_cluster_here, of_machine_at, of_one_machine,
             random, read_certificates, read_cluster_key, read_cluster_keys, read_secret, restore_copy,
+            restore_copy as put_back,
         };
 
         pub mod bundles {
@@ -150,8 +151,8 @@ pub mod core {
     pub mod membership {
         pub use image_cloud_base::protocol::membership::without_majority;
         pub use image_cloud_core::membership::{
-            ChangeRefused, InvalidRequest, Membership, Plan, Situation, ValidRequest, check, lost_majority,
-            plan_admission, plan_removal,
+            ChangeRefused, ChangeRefused as Refusal, InvalidRequest, Membership, Plan, Situation, ValidRequest, check,
+            lost_majority, plan_admission, plan_removal,
         };
 
         pub mod admission {
@@ -227,7 +228,7 @@ pub mod demo {
     }
 
     pub mod load {
-        pub use image_cloud_demo::load::{LoadResult, load};
+        pub use image_cloud_demo::load::{LoadResult, LoadResult as Loaded, load};
     }
 
     pub mod machine {
@@ -282,8 +283,8 @@ pub mod demo {
 
     pub mod report {
         pub use image_cloud_demo::report::{
-            Attempts, Host, LoadBalancing, NodeRow, PictureRow, Report, ReportInputs, Run, SCHEMA_VERSION,
-            ThresholdRow, Tool, Totals, Usage, Verification,
+            Attempts, Host, LoadBalancing, NodeRow, PictureRow, Report, ReportInputs, ReportInputs as Surroundings,
+            Run, SCHEMA_VERSION, ThresholdRow, Tool, Totals, Usage, Verification,
         };
 
         pub mod hdr {
@@ -314,6 +315,7 @@ pub mod demo {
             pub use image_cloud_demo::report::text::{
                 body, election, figure, grouped, header, moment, page, plural, rights_in_short, share, value, wrapped,
             };
+            pub use image_cloud_demo::terminal::{Colour, Style, paint};
         }
     }
 
@@ -372,9 +374,12 @@ pub mod demo {
 
 pub mod http {
     pub use image_cloud_node::http::{
-        Access, Certificate, Door, Server, ServerSettings, Standby, TokenFile, openapi_json, serve, serve_links,
-        server_config, stand_by,
+        Access, Certificate, Door, Sending, Server, ServerSettings, Standby, TokenFile, openapi_json, serve,
+        serve_links, server_config, stand_by,
     };
+    pub use image_cloud_node::jobs::{JobOrder, Reservation};
+    pub use image_cloud_node::services::backup::Backup;
+    pub use image_cloud_node::services::{Authenticated, Claim, Found, Limits, Question, SignedHeader, WhichUsers};
 }
 
 pub mod id {
@@ -399,9 +404,10 @@ pub mod image {
     pub use image_cloud_image::unseal::unseal;
     pub use image_cloud_image::{
         Capacity, ClusterId, ClusterKey, Cover, DataKey, Format, Header, ImageError, ImageNonce, Inspection, KeyId,
-        KeyRing, Limits, Preview, Probe, PublicPart, Scratch, SealKeys, SealOptions, Task, Terms, Unsealed, UserId,
-        Wrap, begins_locked, capacity, check_whole, damage, decoded_bytes, decrypt_image, encrypt_image, header_of,
-        inspect, preview, read_label, safe_file_name, seal_under, sealing_bytes, unseal_under, unseal_with,
+        KeyRing, Limits, Preview, Probe, PublicPart, Scratch, SealKeys, SealOptions, Task, Task as Work, Terms,
+        Unsealed, UserId, Wrap, begins_locked, capacity, check_whole, damage, decoded_bytes, decrypt_image,
+        encrypt_image, header_of, inspect, preview, read_label, safe_file_name, seal_under, sealing_bytes,
+        unseal_under, unseal_with,
     };
 
     pub mod cover {
@@ -476,9 +482,12 @@ pub mod image {
 }
 
 pub mod node {
+    pub use super::upkeep::{data_dir, init, key_command, reset};
     pub use image_cloud_node::actor::{
         ElectionArrived, HeartbeatArrived, NodeActor, Parts, PeerClosed, StatusAsked, StopCommanded, SyncAsked,
     };
+    pub use image_cloud_node::admin::NodeError;
+    pub use image_cloud_node::daemon::{NodeOptions, init_logging, is_rust_log_set, run};
     pub use image_cloud_node::jobs::{Desk, JobOrder, Reservation, Tools, start_workers};
     pub use image_cloud_node::services::{
         Arriving, Authenticated, Claim, Found, HELD_REQUEST_PERMITS, KeptPictures, KeptStore, LedgerAccess, Limits,
@@ -500,8 +509,20 @@ pub mod node {
         pub use image_cloud_node::transport::lan_addresses::addresses;
     }
 
+    pub mod logs {
+        pub use image_cloud_node::daemon::log_position::RaftLogs;
+    }
+
     pub mod resources {
         pub use image_cloud_node::actor::process_stats::{Usage, usage};
+    }
+
+    pub mod sole_member {
+        pub use image_cloud_node::admin::restore::SoleMember;
+    }
+
+    pub mod sole_member_error {
+        pub use image_cloud_node::admin::restore_error::SoleMemberError;
     }
 }
 
@@ -534,7 +555,7 @@ pub mod pages {
         }
 
         pub mod recent {
-            pub use image_cloud_client::web::dashboard::history::{News, Recent, Sentence};
+            pub use image_cloud_client::web::dashboard::history::{News, Recent, Sentence, Sentence as Told};
         }
 
         pub mod recorded {
@@ -800,6 +821,10 @@ pub mod raft {
 
     pub mod state {
         pub use image_cloud_node::raft::state::{ELECTIONS_LIMIT, REMOVED_LIMIT, State};
+    }
+
+    pub mod sync_clock {
+        pub use image_cloud_node::raft::stall_timer::WaitClock as SyncClock;
     }
 
     pub mod types {

@@ -45,6 +45,7 @@ use actix_web::{App, web};
 
 pub use admin_token::TokenFile;
 pub use authorization::Access;
+pub use chunked_body::Sending;
 pub use openapi::openapi_json;
 pub use server::Server;
 pub use share_page::serve_links;
