@@ -1,6 +1,6 @@
-//! What an open live page costs: `cargo bench --bench page -- --help`.
+//! Measures the overhead of an open dashboard: `cargo bench --bench page -- --help`.
 //!
-//! The benchmark sends the requests that a browser would send, twice a second. The browser's own work of drawing the page is not measured.
+//! The benchmark sends the same requests as a browser, twice per second. Rendering in the browser is not measured.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -23,7 +23,6 @@ cargo bench --bench page [-- OPTIONS]
   --pairs N       runs of the demo with and without an open page (7)
   --minutes N     how long the page of an idle cluster is open (1)";
 
-/// Time between two requests of a page.
 const EVERY: Duration = Duration::from_millis(500);
 const NODE_TARGET: f64 = 0.005;
 const DEMO_TARGET: f64 = 1.05;
@@ -41,7 +40,7 @@ async fn main() {
     }
 }
 
-/// Measures the cost of an open page at three nodes that have nothing else to do.
+/// Measures the cost of an open dashboard on an idle three-node cluster.
 async fn idle(time: Duration) {
     let cluster = TestCluster::start(3, "").await;
     let mut command = cluster.client_command("dashboard --port 0");
@@ -56,7 +55,7 @@ async fn idle(time: Duration) {
 
     let process = dashboard.id().unwrap();
     let (asking, before) = (tokio::spawn(ask(address)), spent());
-    // By this time the page's program has recorded as much as it keeps, so its memory should grow no further.
+    // By the midpoint, the dashboard's history buffer is full, so its memory should stop growing.
     sleep(time / 2).await;
     let at_first = memory_mib(process);
     sleep(time / 2).await;
@@ -72,7 +71,7 @@ async fn idle(time: Duration) {
     );
 }
 
-/// Sends the page's requests for ever.
+/// Polls the dashboard as a browser would, until aborted.
 async fn ask(address: String) {
     let (page, code) = address.trim().split_once('#').unwrap();
     let browser = reqwest::Client::builder().no_proxy().build().unwrap();
@@ -88,13 +87,13 @@ async fn ask(address: String) {
     }
 }
 
-/// Measures how long the demo's load takes with an open page, compared with none.
+/// Compares the demo's load duration with and without an open dashboard.
 async fn beside_the_demo(pairs: usize) {
     let directory = tempfile::tempdir().unwrap();
     let mut ratios = Vec::new();
     for pair in 0..pairs {
         let run = async |is_open| demo(directory.path().join(format!("{pair}-{is_open}")).as_path(), is_open).await;
-        // Swap the order from pair to pair, so that neither side always runs first.
+        // Alternate the order so that neither variant always runs first.
         let (open, closed) = match pair % 2 {
             0 => (run(true).await, run(false).await),
             _ => {

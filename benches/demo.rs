@@ -1,9 +1,10 @@
-//! Compares the demo with a lower bound of its running time: `cargo bench --bench demo -- --help`.
+//! Compares the demo's run time with a lower bound: `cargo bench --bench demo -- --help`.
 //!
-//! The lower bound is the work that no design can avoid, measured in the same run and on all cores: (a) the same pictures sealed in a bare
-//! loop, and (b) the same bytes moved through a bare actix-web handler and reqwest, with as many requests in flight as there are clients.
-//! *Ratio* is (a + b) / load duration of the demo. A ratio of 1 would mean that announcing, placing, electing, admitting, caching and
-//! counting cost nothing, and that three nodes use the cores as well as one loop does.
+//! The lower bound is the unavoidable work, measured in the same run on all cores: (a) sealing the same images in a
+//! tight loop, and (b) transferring the same bytes between reqwest and a minimal actix-web handler, with one request in
+//! flight per client. The *ratio* is (a + b) divided by the duration of the demo's load. A ratio of 1 would mean that
+//! announcements, placement, elections, admission, caching and metrics are free, and that three nodes use the cores as
+//! efficiently as a single loop.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -84,12 +85,12 @@ fn main() {
     println!("ratio (a + b) / demo     {}  {}", spread(&ratios), verdict(&format!("≥ {TARGET}"), || median >= TARGET));
 }
 
-/// Formats samples as `median [least–most]`.
+/// Formats samples as `median [min–max]`.
 fn spread(samples: &[f64]) -> String {
     format!("{:.2} [{:.2}–{:.2}]", quantile(samples, 0.5), quantile(samples, 0.0), quantile(samples, 1.0))
 }
 
-// ---- the demo --------------------------------------------------------------------------------------------------------
+// Demo
 
 /// Runs the demo and returns the duration of its load in seconds.
 fn demo(out: &Path, clients: u32, requests: u32) -> f64 {
@@ -108,7 +109,7 @@ fn demo(out: &Path, clients: u32, requests: u32) -> f64 {
     report["totals"]["duration_s"].as_f64().unwrap()
 }
 
-// ---- floor (a): seals ------------------------------------------------------------------------------------------------
+// Baseline (a): sealing
 
 fn seal_one(picture: &Picture, scratch: &mut Scratch) -> Vec<u8> {
     let keys = SealKeys {
@@ -120,7 +121,7 @@ fn seal_one(picture: &Picture, scratch: &mut Scratch) -> Vec<u8> {
     seal(&picture.bytes, &picture.name, &keys, &SealOptions::default(), &Limits::default(), scratch).unwrap()
 }
 
-/// Seals the pictures of all jobs on all cores. Returns the seconds that this took.
+/// Seals every job's image using all cores and returns the elapsed seconds.
 fn seal_all(pictures: &[Picture], jobs: &[usize], cores: usize) -> f64 {
     let next = AtomicUsize::new(0);
     let start = now();
@@ -138,9 +139,10 @@ fn seal_all(pictures: &[Picture], jobs: &[usize], cores: usize) -> f64 {
     now().since(start).as_secs_f64()
 }
 
-// ---- floor (b): transfers --------------------------------------------------------------------------------------------
+// Baseline (b): transfers
 
-/// An HTTP server that reads a request's body and answers with as many bytes as the query asks for, and its clients, all in this process.
+/// An in-process HTTP server and its clients. The server reads the request body and responds with the number of bytes
+/// given in the query.
 struct Exchange {
     url: String,
     server: ServerHandle,
@@ -180,13 +182,13 @@ impl Exchange {
         Exchange { url, server, clients }
     }
 
-    /// Moves the bytes of all jobs, with `in_flight` requests at a time. Returns the seconds that this took.
+    /// Transfers every job's bytes with `in_flight` concurrent requests and returns the elapsed seconds.
     fn transfer_all(&self, pictures: &[Picture], sizes: &[usize], jobs: &[usize], in_flight: usize) -> f64 {
         let jobs: Arc<[(Bytes, String, usize)]> = jobs
             .iter()
             .map(|&job| (pictures[job].bytes.clone(), format!("{}?bytes={}", self.url, sizes[job]), sizes[job]))
             .collect();
-        // The same settings as in the client library.
+        // Match the client library's settings.
         let connections = reqwest::Client::builder()
             .http1_only()
             .no_proxy()

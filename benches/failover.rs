@@ -1,14 +1,15 @@
-//! How long a cluster under full load is without a coordinator: `cargo bench --bench failover -- --help`.
+//! Measures coordinator failover time under full load: `cargo bench --bench failover -- --help`.
 //!
-//! Three real `cloud-node` processes run on loopback, and the client library keeps every core busy with seals. The time runs from the
-//! kill(2) call until one of the two survivors *answers* `GET /api/v1/status` with a confirmed coordinator of a later term. A thread, of
-//! higher priority where the system allows that, asks both survivors on kept-alive connections, 1 ms after each answer. So a figure is up
-//! to about 3 ms too long and never too short. Beside it stands the same time as the nodes' events tell it, by the wall clock and in whole
-//! milliseconds.
+//! Three real `cloud-node` processes run on loopback while the client library saturates every core with seal jobs. The
+//! time is measured from the kill(2) call until one of the two survivors *responds* to `GET /api/v1/status` with a
+//! confirmed coordinator of a later term. A dedicated thread, at raised priority where permitted, polls both survivors
+//! over keep-alive connections 1 ms after each response. Results therefore overestimate by up to about 3 ms and never
+//! underestimate. The same interval is also reported from the nodes' events, in whole milliseconds of wall clock time.
 //!
-//! A vote counts only once it is on disk, so a disk that syncs slowly makes an election slow. To show this, the benchmark syncs a file of
-//! its own beside the nodes' data all the time and prints the longest of these syncs. `TMPDIR=/dev/shm` shows the same run without a disk.
-//! If a trial takes longer than `--log-over` milliseconds (500), the nodes' logs of that trial are printed.
+//! A vote must be on disk before it takes effect, so slow fsyncs slow down elections. To make this visible, the
+//! benchmark continuously syncs a probe file next to the nodes' data and prints the maximum latency. Set
+//! `TMPDIR=/dev/shm` to take the disk out of the measurement. Node logs are printed for any trial that exceeds
+//! `--log-over` milliseconds (default: 500).
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -45,7 +46,7 @@ cargo bench --bench failover [-- OPTIONS]
   --log-over MS   print the nodes' logs of a trial that took longer (500)";
 
 const NODES: u16 = 3;
-/// Requests in flight: enough that no image worker ever waits for its next job.
+/// Enough concurrent requests to keep every image worker busy.
 const IN_FLIGHT: u64 = 24;
 const KILL_TARGET_MS: f64 = 60.0;
 const STOP_TARGET_MS: f64 = 250.0;
@@ -76,13 +77,13 @@ fn main() {
     });
 }
 
-// ---- load ------------------------------------------------------------------------------------------------------------
+// Background load
 
-/// Clients that send seals without a pause.
+/// Closed-loop clients that submit seal jobs continuously.
 struct Load {
     answered: Arc<AtomicU64>,
     failed: Arc<AtomicU64>,
-    /// How long each request took, in milliseconds. Each series clears the list when it begins.
+    /// Request latencies in milliseconds. Cleared at the start of each series.
     waits: Arc<Mutex<Vec<f64>>>,
     _clients: tokio::task::JoinSet<()>,
 }
@@ -131,7 +132,7 @@ impl Load {
     }
 }
 
-/// Ticks of all cores together since the machine started: the total, and the idle part of it.
+/// Returns the total and idle CPU ticks since boot, summed over all cores.
 fn ticks() -> (f64, f64) {
     let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = text.lines().next().unwrap_or_default();
@@ -139,19 +140,19 @@ fn ticks() -> (f64, f64) {
     (ticks.iter().take(8).sum(), ticks.iter().skip(3).take(2).sum())
 }
 
-/// How busy the cores have been since `before`, in percent.
+/// Returns CPU utilization since `before`, in percent.
 fn busy_since(before: (f64, f64)) -> f64 {
     let after = ticks();
     100.0 * (1.0 - (after.1 - before.1) / (after.0 - before.0).max(1.0))
 }
 
-/// Measures how long the disk takes to sync a small file, on a thread that does nothing else.
+/// Measures fsync latency for a small file on a dedicated thread.
 struct Disk {
     syncs: Arc<Mutex<Vec<(Moment, Duration)>>>,
 }
 
 impl Disk {
-    /// Starts the thread, which runs until the program ends.
+    /// Starts the probe thread, which runs until the process exits.
     fn watch(path: &Path) -> Disk {
         let file = File::create(path).unwrap();
         let syncs = Arc::new(Mutex::new(Vec::new()));
@@ -169,7 +170,7 @@ impl Disk {
         Disk { syncs }
     }
 
-    /// Median and longest of the syncs that ended after `since`, in milliseconds.
+    /// Returns the median and maximum latency, in milliseconds, of the syncs that finished after `since`.
     fn since(&self, since: Moment) -> (f64, f64) {
         let syncs = self.syncs.lock().unwrap();
         let times: Vec<f64> = syncs
@@ -181,11 +182,11 @@ impl Disk {
     }
 }
 
-/// Size of the file that [`HeavyWrites`] writes over and over, and of the pieces in which it syncs the file.
+/// Size of the file that [`HeavyWrites`] overwrites repeatedly, and of each synced chunk.
 const WRITTEN_BYTES: usize = 256 << 20;
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Keeps the disk busy, as another program on the machine would, until the value is dropped.
+/// Saturates the disk until dropped, simulating another process on the machine.
 struct HeavyWrites(Arc<AtomicBool>);
 
 impl HeavyWrites {
@@ -212,7 +213,7 @@ impl Drop for HeavyWrites {
     }
 }
 
-// ---- without faults --------------------------------------------------------------------------------------------------
+// Soak test without faults
 
 async fn soak_for(cluster: &TestCluster, load: &Load, disk: &Disk, duration: Duration) {
     if duration.is_zero() {
@@ -255,17 +256,17 @@ async fn soak_for(cluster: &TestCluster, load: &Load, disk: &Disk, duration: Dur
     others.iter().for_each(|line| println!("  {line}"));
 }
 
-// ---- with faults -----------------------------------------------------------------------------------------------------
+// Failover trials
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     /// `kill -9`: the node's connections close.
     Kill,
-    /// SIGSTOP: the node's connections stay open, but nothing answers on them.
+    /// SIGSTOP: the node's connections stay open but are unresponsive.
     Stop,
 }
 
-/// Takes the coordinator down `trials` times. Returns the median time without a coordinator, in milliseconds.
+/// Takes the coordinator down `trials` times and returns the median failover time in milliseconds.
 async fn series(
     cluster: &mut TestCluster,
     load: &Load,
@@ -298,7 +299,7 @@ async fn series(
         *terms.entry(found.term.0 - before.term.0).or_insert(0) += 1;
         event_times.extend(first_event(cluster, &survivors, before, at_unix_ms).await);
         if took_ms > argument("--log-over", WORST_TARGET_MS) {
-            // `Disk` records a sync only when it ends, so give a hanging one time to do so.
+            // The probe records a sync only on completion, so give a stalled one time to finish.
             tokio::time::sleep(Duration::from_millis(500)).await;
             println!(
                 "{name} trial {trial}: node {victim} at {at_unix_ms}, {took_ms:.1} ms, {before:?} -> {found:?}; longest sync {:.1} ms",
@@ -361,11 +362,11 @@ async fn series(
     Some(median)
 }
 
-/// Causes `fault` and asks all `urls` until one of them names a coordinator that is later than `before`. Returns the wall time of the
-/// fault, the time until that answer, and the new coordinator.
+/// Injects the fault and polls `urls` until one reports a coordinator later than `before`. Returns the wall clock time
+/// of the fault, the time until that response, and the new coordinator.
 fn watch(urls: Vec<String>, before: Leadership, fault: impl FnOnce()) -> (u64, Duration, Leadership) {
-    // This thread must not wait for a core behind the nodes that it watches. Without the right to a higher priority the figures get a
-    // little longer.
+    // Raise the priority so that this thread does not queue for CPU behind the nodes. Without that privilege, the
+    // measured times are slightly longer.
     let _ = rustix::process::setpriority_process(None, -15);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -374,7 +375,7 @@ fn watch(urls: Vec<String>, before: Leadership, fault: impl FnOnce()) -> (u64, D
             let body = http.get(url).send().await.ok()?.bytes().await.ok()?;
             serde_json::from_slice::<NodeStatus>(&body).ok()?.coordinator
         };
-        // One request each opens the connections, so that the measured time does not include this.
+        // Warm up the connections so that connection setup is not measured.
         for url in &urls {
             ask(url).await;
         }
@@ -400,7 +401,8 @@ fn watch(urls: Vec<String>, before: Leadership, fault: impl FnOnce()) -> (u64, D
     })
 }
 
-/// Time until the first survivor recorded an event with a coordinator of a later term, in whole milliseconds of wall time.
+/// Returns the time until a survivor first recorded an event with a later-term coordinator, in whole milliseconds of
+/// wall clock time.
 async fn first_event(cluster: &TestCluster, survivors: &[u16], before: Leadership, since_unix_ms: u64) -> Option<f64> {
     let mut first = None;
     for id in survivors {

@@ -1,9 +1,9 @@
-//! Speed of the image code beside a straightforward implementation: `cargo bench --bench image -- --help`.
+//! Benchmarks the image code against a naive implementation: `cargo bench --bench image -- --help`.
 //!
-//! *Naive* is what a programmer writes first: the `image` crate's defaults, `resize`, `get_pixel` and `put_pixel`, and four bits of data in
-//! each channel. Both sides of a row take turns in the same run, in memory, on one thread. Figures are medians [least–most] in
-//! milliseconds, and the size of the output stands beside every ratio. Our code gets its buffers back after each call, as it does in a
-//! node's worker.
+//! The *naive* baseline uses the `image` crate's defaults, `resize`, `get_pixel` and `put_pixel`, and stores four data
+//! bits per channel. The two sides of each row are interleaved in one run, in memory, on a single thread. Results are
+//! `median [min–max]` in milliseconds, and each ratio is shown with the output sizes. Our code reuses its buffers
+//! between calls, as a node's worker does.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -46,7 +46,7 @@ fn main() {
     labels(&pictures);
 }
 
-// ---- measuring -------------------------------------------------------------------------------------------------------
+// Measurement
 
 struct Times(Vec<f64>);
 
@@ -66,9 +66,9 @@ impl std::fmt::Display for Times {
     }
 }
 
-/// Runs `ours` and `other` in turns and prints a row of the table. Both return the size of their output.
+/// Runs both implementations alternately and prints a table row. Each closure returns its output size.
 fn compare(name: &str, target: f64, mut ours: impl FnMut() -> usize, mut other: impl FnMut() -> usize) {
-    // Words on the command line select rows: `cargo bench --bench image -- unseal` runs only those with this word in their names.
+    // Positional arguments filter rows by name, e.g. `cargo bench --bench image -- unseal`.
     if std::env::args().skip(1).any(|word| !word.starts_with("--") && !name.contains(&word)) {
         return;
     }
@@ -77,7 +77,7 @@ fn compare(name: &str, target: f64, mut ours: impl FnMut() -> usize, mut other: 
         let size = work();
         (now().since(start).as_secs_f64() * 1000.0, size)
     };
-    // The first run of each is the warm-up. A second run of `other` tells how many rounds fit in the time.
+    // The first run of each is a warm-up. A second baseline run determines how many rounds fit in the time budget.
     let (sizes, slow) = ((ours(), other()), time(&mut other).0);
     let rounds = ((3000.0 / slow) as usize).clamp(7, 101);
     let (mut left, mut right) = (Times(Vec::new()), Times(Vec::new()));
@@ -96,14 +96,14 @@ fn compare(name: &str, target: f64, mut ours: impl FnMut() -> usize, mut other: 
     );
 }
 
-// ---- rows ------------------------------------------------------------------------------------------------------------
+// Benchmarks
 
 fn lsb() {
     const CARRIER: usize = 36_000_000;
     let source = noise(CARRIER, 1);
     let mut copy = vec![1; CARRIER];
     let mut found = vec![1; CARRIER / 8];
-    // The target is a share of memcpy's speed, so memcpy is the other side of this row.
+    // The target is a fraction of memcpy throughput, so memcpy is the baseline.
     compare(
         "lsb extract, 36 MB carrier; other: memcpy",
         0.9,
@@ -170,7 +170,7 @@ fn seals(pictures: &Pictures) {
     }
 }
 
-/// What the rights of 64 users, the most that there may be, cost in the header. The other side is the same seal without rights.
+/// Measures the overhead of a header with the maximum of 64 recipients. The baseline is the same seal without rights.
 fn rights(pictures: &Pictures) {
     let (limits, keys) = (&Limits::default(), &keys());
     let rights = (0..64).map(|user| (UserId([user; 32]), 3)).collect();
@@ -235,7 +235,7 @@ fn labels(pictures: &Pictures) {
     }
 }
 
-// ---- the obvious program ---------------------------------------------------------------------------------------------
+// Naive baseline
 
 fn cipher() -> (LessSafeKey, Nonce) {
     let key = LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &[5; 32]).unwrap());
@@ -311,7 +311,7 @@ fn naive_read_label(file: &[u8]) -> Vec<u8> {
     (0..length).map(|_| byte()).collect()
 }
 
-// ---- inputs ----------------------------------------------------------------------------------------------------------
+// Inputs
 
 struct Pictures {
     small_png: Vec<u8>,
@@ -336,7 +336,7 @@ fn encoded(picture: &DynamicImage, format: ImageFormat) -> Vec<u8> {
     file.into_inner()
 }
 
-/// Encodes a PNG as most software does: adaptive filters, zlib level 6.
+/// Encodes a PNG with typical settings: adaptive filters and zlib level 6.
 fn png_level_6(picture: &RgbImage) -> Vec<u8> {
     let mut file = Vec::new();
     let mut encoder = png::Encoder::new(&mut file, picture.width(), picture.height());
@@ -358,7 +358,7 @@ fn noise(length: usize, seed: u64) -> Vec<u8> {
         .collect()
 }
 
-/// An artificial photo: gradients, soft shapes with edges, and the noise of a camera's sensor.
+/// Generates a synthetic photo with gradients, soft shapes, edges and sensor noise.
 fn photo(width: u32, height: u32, grain: f32) -> RgbImage {
     let grains = noise((width * height * 3) as usize, 7);
     RgbImage::from_fn(width, height, |x, y| {

@@ -1,15 +1,16 @@
-//! Checks that a cluster keeps its throughput under overload, with ten times as many requests in flight as may wait: `cargo bench --bench
-//! overload -- --help`.
+//! Checks that a cluster sustains its throughput under overload, with ten times as many requests in flight as the queue
+//! limit: `cargo bench --bench overload -- --help`.
 //!
-//! There are three parts:
+//! There are three phases:
 //!
-//! 1. The capacity: the throughput of clients that send without a pause. They are more than may wait.
-//! 2. Ten times as many callers as may wait. Each repeats a refused request after the time that the refusal names, as `client` does.
-//! 3. An open model, in which nobody heeds refusals and no answer delays the next request. Ten times the limit comes at once, and then
-//!    new requests come at a multiple of the capacity, each sent once. A latency counts from the moment at which the request was due, so a
-//!    client that falls behind makes its own delay visible.
+//! 1. Capacity: the throughput of closed-loop clients, with more clients than the queue limit.
+//! 2. Backoff: ten times as many clients as the queue limit. Each retries a rejected request after the server's retry
+//!    delay, as `client` does.
+//! 3. Open loop: rejections are ignored, and responses never delay the next request. A burst of ten times the limit is
+//!    followed by new requests at a multiple of the capacity, each sent once. Latency is measured from the scheduled
+//!    send time, so client-side lag is included.
 //!
-//! The client and the nodes share the cores.
+//! The client and the nodes share the same cores.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -45,7 +46,7 @@ cargo bench --bench overload [-- OPTIONS]
   --clients N     clients that measure the capacity of writes (four times the limit)
   --program PATH  another build of cloud-node, to compare two";
 
-/// Image workers of a node, and how many jobs may wait for each of them. The limit on jobs counts the running ones too.
+/// Image workers per node, and queued jobs per worker. The job limit also counts running jobs.
 const WORKERS: usize = 2;
 const WAITING: usize = 32;
 
@@ -54,7 +55,7 @@ const TIMES: usize = 10;
 
 const VALUE_BYTES: usize = 256;
 
-/// How long the requests that are still in flight at the end may take.
+/// How long to wait for in-flight requests at the end of the run.
 const REST: Duration = Duration::from_secs(20);
 
 fn main() {
@@ -81,14 +82,14 @@ fn main() {
     }
 }
 
-/// A kind of request, and its limit.
+/// A request type and its queue limit.
 struct Kind {
     name: &'static str,
-    /// How many requests may wait. For jobs this includes the running ones.
+    /// The queue limit. For jobs, it includes running jobs.
     limit: usize,
-    /// Clients that measure the capacity.
+    /// Number of clients used to measure capacity.
     clients: usize,
-    /// The image that each job sends. Writes have none.
+    /// The image sent with each job, or `None` for writes.
     image: Option<Vec<u8>>,
 }
 
@@ -113,11 +114,12 @@ impl Kind {
     }
 }
 
-/// A kept-alive connection that carries one request at a time.
+/// A keep-alive connection that carries one request at a time.
 struct Connection {
     stream: TcpStream,
     buffer: Vec<u8>,
-    /// The last answer said `connection: close`. A node that refuses an image does so, because it does not read the rest of the image.
+    /// Whether the last response had `connection: close`. A node sets it when rejecting an image, because it does not
+    /// read the rest of the body.
     is_closed: bool,
 }
 
@@ -128,7 +130,7 @@ impl Connection {
         Connection { stream, buffer: Vec::new(), is_closed: false }
     }
 
-    /// Sends a request and returns the answer's status. The body of a refusal stays in the buffer.
+    /// Sends a request and returns the response status. An error body is left in the buffer.
     async fn call(&mut self, request: &[u8]) -> io::Result<u16> {
         self.stream.write_all(request).await?;
         self.buffer.clear();
@@ -157,7 +159,7 @@ impl Connection {
         }
     }
 
-    /// The wait that the last refusal asks for.
+    /// Returns the retry delay from the last error response.
     fn retry_after(&self) -> Duration {
         let text = String::from_utf8_lossy(&self.buffer);
         let number = text.split_once("\"retry_after_ms\":").and_then(|(_, rest)| rest.split([',', '}']).next());
@@ -165,20 +167,20 @@ impl Connection {
     }
 }
 
-/// Results of the open model.
+/// Results of the open-loop phase.
 #[derive(Default)]
 struct Seen {
-    /// Numbers of the requests that were done.
+    /// IDs of successful requests.
     done: Vec<u64>,
     done_ms: Vec<f64>,
-    /// How many requests were done within the measured time.
+    /// Requests that succeeded within the measurement window.
     in_time: usize,
-    /// Numbers of the requests that were refused.
+    /// IDs of rejected requests.
     refused: Vec<u64>,
     refused_ms: Vec<f64>,
-    /// How many requests got another answer, or none.
+    /// Requests that got any other response, or none.
     other: usize,
-    /// How many requests were due while all connections were in use, and so were never sent.
+    /// Requests that were never sent because no connection was idle.
     unsent: usize,
     in_flight: usize,
     most_in_flight: usize,
@@ -225,8 +227,8 @@ async fn overload(kind: &Kind) {
         refused(0.5),
         refused(0.99),
         refused(1.0),
-        // A cluster that refuses nobody although more requests come than it can do makes all of them wait. That is worse than refusing, so
-        // it fails the target.
+        // An overloaded cluster that sheds no load makes every request wait. That is worse than rejecting some, so it
+        // misses the target.
         verdict("p99 <= 50 ms", || refused(0.99) <= 50.0 && !(seen.refused.is_empty() && seen.unsent > 0))
     );
     println!(
@@ -245,13 +247,13 @@ async fn overload(kind: &Kind) {
     }
 }
 
-/// The quantile, or zero if there are no latencies.
+/// Returns the quantile, or zero if there are no samples.
 fn at(latencies: &[f64], share: f64) -> f64 {
     if latencies.is_empty() { 0.0 } else { quantile(latencies, share) }
 }
 
-/// Measures the capacity: requests per second of clients that send without a pause. Also returns how many requests were refused, and a free
-/// number for the next request.
+/// Measures closed-loop throughput in requests per second. Also returns the number of rejections and the next unused
+/// request ID.
 async fn capacity(kind: &Kind, address: &str, time: Duration, first: u64) -> (f64, usize, u64) {
     let end = now() + time;
     let clients = (0..kind.clients as u64).map(async |client| {
@@ -274,8 +276,8 @@ async fn capacity(kind: &Kind, address: &str, time: Duration, first: u64) -> (f6
     (done.iter().sum::<u64>() as f64 / time.as_secs_f64(), refused.iter().sum(), first + 100_000_000)
 }
 
-/// Ten times as many callers as may wait, each with one request at a time. A refused caller comes again after the time that the refusal
-/// names. The first second, in which the callers arrive, does not count. Returns a free number for the next request.
+/// Runs ten times as many closed-loop clients as the queue limit, each honoring the server's retry delay. The
+/// one-second ramp-up is not measured. Returns the next unused request ID.
 async fn heedful(kind: &Kind, address: &str, capacity: f64, time: Duration, first: u64) -> u64 {
     let callers = TIMES * kind.limit;
     let begin = now() + Duration::from_secs(1);
@@ -300,7 +302,7 @@ async fn heedful(kind: &Kind, address: &str, capacity: f64, time: Duration, firs
                     refused_ms.extend(counts.then(|| took(sent)));
                     tokio::time::sleep(connection.retry_after()).await;
                 }
-                // A node that refuses an image may close the connection before all of the image has been sent.
+                // A node that rejects an image may close the connection before the upload finishes.
                 _ => connection.is_closed = true,
             }
             if connection.is_closed {
@@ -330,13 +332,13 @@ async fn heedful(kind: &Kind, address: &str, capacity: f64, time: Duration, firs
     first + 100_000_000
 }
 
-/// Sends each request when it is due, whatever has become of the earlier ones. Also returns the most memory that any node used meanwhile,
-/// in MiB.
+/// Sends requests on a fixed schedule, regardless of earlier responses. Also returns the peak memory of any node, in
+/// MiB.
 async fn open_model(kind: &Kind, address: &str, rate: f64, time: Duration, first: u64, pids: &[u32]) -> (Seen, f64) {
     let mut free = Vec::new();
     for _ in 0..TIMES * kind.limit {
         let mut connection = Connection::open(address).await;
-        // The node closes a connection on which no request comes for a while, so send a first one now.
+        // The node closes connections that stay idle, so send an initial request now.
         connection.call(format!("GET /livez HTTP/1.1\r\nhost: {address}\r\n\r\n").as_bytes()).await.unwrap();
         free.push(connection);
     }
@@ -403,7 +405,7 @@ async fn open_model(kind: &Kind, address: &str, rate: f64, time: Duration, first
     (seen.take(), most)
 }
 
-/// Reads all keys, and checks that every acknowledged write is there and no refused one.
+/// Lists all keys and asserts that every acknowledged write is present and every rejected write is absent.
 async fn nothing_is_lost(cluster: &TestCluster, leader: u16, seen: &Seen) {
     let http = reqwest::Client::new();
     let (mut found, mut after) = (BTreeSet::new(), String::new());

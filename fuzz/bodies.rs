@@ -1,4 +1,5 @@
-//! What each fuzz target does with its input. `tests/model/fuzz_corpus.rs` does the same with the committed inputs, so that `cargo test` replays them.
+//! The bodies of the fuzz targets. `tests/model/fuzz_corpus.rs` runs them on the committed corpus, so `cargo test`
+//! replays it.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +10,17 @@ use image_cloud_base::protocol::frame::NodeFrame;
 use image_cloud_base::protocol::job::{Label, SealForm};
 use image_cloud_image::{ClusterKey, DataKey, Header, ImageError, KeyRing, Limits, PublicPart, Scratch, Wrap};
 
-/// The cluster key of everything in the corpus.
+/// The cluster key used throughout the corpus.
 pub fn cluster_key() -> ClusterKey {
     ClusterKey::new([7; 32])
 }
 
-/// The data key of everything in the corpus.
+/// The data key used throughout the corpus.
 pub fn data_key() -> DataKey {
     DataKey([9; 32])
 }
 
-/// The limits of all targets: as ever, but small, so that a second has many pictures.
+/// Limits for all targets: the defaults with smaller size caps, to keep executions fast.
 pub fn limits() -> Limits {
     Limits { original_bytes: 1 << 20, sealed_bytes: 2 << 20, pixels: 1 << 20, side: 4096, ..Limits::default() }
 }
@@ -29,17 +30,17 @@ fn ring() -> KeyRing {
     KeyRing::new(cluster_key(), [ClusterKey::new([5; 32])], BTreeSet::from([retired]))
 }
 
-/// A frame from another node: what decodes is encoded to what decodes to the same.
+/// Fuzzes peer frame decoding. Any frame that decodes must round-trip.
 pub fn frame(data: &[u8]) {
     if let Ok(frame) = codec::decode::<NodeFrame>(data) {
-        // A frame at the limit may be refused when it is written anew; but what is written comes back.
+        // Re-encoding a frame at the size limit may fail, but if it succeeds, the result must decode to the same frame.
         if let Ok(bytes) = codec::encode(&frame) {
             assert_eq!(codec::decode::<NodeFrame>(&bytes).ok().as_ref(), Some(&frame));
         }
     }
 }
 
-/// A header, as it comes over the network; and the wrap in it, as if its author had the cluster key.
+/// Fuzzes header parsing, and wrap parsing as if the sender held the cluster key.
 pub fn header(data: &[u8]) {
     let limits = limits();
     if let Ok(header) = Header::read(data, &limits) {
@@ -66,7 +67,7 @@ fn round_trip(wrap: &Wrap, public: &PublicPart, limits: &Limits) {
     assert_eq!(ring().open(&closed).as_ref(), Ok(wrap));
 }
 
-/// A file that says that it is a sealed picture: everything that looks for a seal in it.
+/// Fuzzes every function that parses a sealed image.
 pub fn image(data: &[u8]) {
     let limits = limits();
     let found = image_cloud_image::header_of(data, &limits);
@@ -82,7 +83,7 @@ pub fn image(data: &[u8]) {
     }
 }
 
-/// A picture: a label is looked for; one that is put in comes out again.
+/// Fuzzes label reading, and checks that an embedded label round-trips.
 pub fn label(data: &[u8]) {
     let limits = limits();
     let _ = image_cloud_image::read_label(data, &limits);
@@ -99,7 +100,7 @@ pub fn label(data: &[u8]) {
     }
 }
 
-/// A signed request in lines: what stands in `Authorization`, method, path.
+/// Fuzzes signed requests. The input has three lines: the `Authorization` value, the method and the path.
 pub fn request(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let mut lines = text.splitn(3, '\n');
@@ -113,7 +114,7 @@ pub fn request(data: &[u8]) {
     let request = SignedRequest { cluster, user, key, method, path, body, at, id };
     let secret = UserSecret::from_bytes(&[1; 64]);
     if request.is_signed_by(&secret.public().signing, &signature) {
-        // Signatures are deterministic, so a good one is that which the owner makes of the very same request.
+        // Signatures are deterministic, so a valid one must equal the key owner's signature over the same request.
         assert_eq!(request.sign(&secret).signature, signature);
         assert!(!path.contains('\n'));
     }

@@ -1,5 +1,6 @@
-//! What a larger store costs: memory, the speed of writes, the time of a copy of the state and of a start, and how long nobody writes after the
-//! leader's death. For each number of keys, three new nodes get them in batches. Then 64 clients write 10,000 others at random.
+//! Measures the cost of a larger store: memory, write throughput, backup time, restart time and the write gap after the
+//! leader is killed. For each store size, a fresh three-node cluster is preloaded in batches. Then 64 clients write
+//! randomly to 10,000 other keys.
 
 use std::time::Duration;
 
@@ -17,13 +18,11 @@ use crate::servers::{Servers, System};
 use crate::session::CLIENTS_A_CONNECTION;
 use crate::support::{argument, machine};
 
-/// Batches that are under way at a time.
 const AT_ONCE: usize = 8;
 
-/// How long the clients write.
 const LOAD: Duration = Duration::from_secs(10);
 
-/// Prints the figures for each number of keys.
+/// Prints the results for each store size.
 pub fn run(system: &System) {
     let most: usize = argument("--keys", 1_000_000);
     println!("{}; 3 nodes, values of {VALUE_BYTES} bytes", machine());
@@ -62,7 +61,7 @@ pub fn run(system: &System) {
     });
 }
 
-/// Writes these keys once.
+/// Preloads the store with `keys` keys.
 async fn fill(servers: &Servers, keys: usize) {
     let Servers::Ours { cluster, .. } = servers else { return };
     let addresses = (1..=3).map(|node| cluster.url(node).parse().unwrap()).collect();

@@ -1,5 +1,5 @@
-//! A client for etcd's v3 API: gRPC over HTTP/2, with a hand-written encoding of the few protobuf messages that the benchmark needs. The
-//! field numbers are those of etcd's rpc.proto and kv.proto.
+//! A minimal client for etcd's v3 API: gRPC over HTTP/2, with manual encoding of the few protobuf messages that the
+//! benchmark needs. Field numbers come from etcd's rpc.proto and kv.proto.
 
 use std::io;
 
@@ -7,14 +7,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use tokio::net::TcpStream;
 
-/// One HTTP/2 connection. Its clones share it.
+/// An HTTP/2 connection, shared by all clones.
 #[derive(Clone)]
 pub struct Channel {
     requests: SendRequest<Bytes>,
     authority: String,
 }
 
-/// A key's value and the revision of its last change.
+/// A key's value and modification revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Current {
     pub value: Bytes,
@@ -26,12 +26,12 @@ impl Channel {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (requests, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
-        // The connection's task ends when the last clone of the channel is dropped.
+        // The connection task exits when the last clone of the channel is dropped.
         drop(tokio::spawn(connection));
         Ok(Channel { requests, authority: address.to_owned() })
     }
 
-    /// Returns the id of the member that answers, and the id of the leader that this member knows.
+    /// Returns the responding member's ID and the ID of its known leader.
     pub async fn status(&mut self) -> io::Result<(u64, u64)> {
         let answer = self.call("/etcdserverpb.Maintenance/Status", BytesMut::new()).await?;
         let (mut member, mut leader) = (0, 0);
@@ -49,7 +49,7 @@ impl Channel {
         self.call("/etcdserverpb.KV/Put", put_request(key, value)).await.map(drop)
     }
 
-    /// Reads a key; one that is absent is empty. The read is linearizable unless it `may_be_old`.
+    /// Reads a key, returning an empty value if it is absent. The read is linearizable unless `may_be_old` is set.
     pub async fn get(&mut self, key: &str, may_be_old: bool) -> io::Result<Current> {
         let mut request = range_request(key);
         if may_be_old {
@@ -59,8 +59,8 @@ impl Channel {
         Ok(first_of_range(&answer).unwrap_or_default())
     }
 
-    /// Writes `value` if the key's last change was at `mod_revision`, and returns the new revision. Otherwise returns the key's current
-    /// value.
+    /// Writes `value` if the key's modification revision equals `mod_revision`, and returns the new revision. Otherwise
+    /// returns the key's current value.
     pub async fn swap(
         &mut self,
         key: &str,
@@ -68,7 +68,7 @@ impl Channel {
         value: &[u8],
     ) -> io::Result<Result<u64, Option<Current>>> {
         let mut compare = BytesMut::new();
-        put_number(&mut compare, 2, 2); // target: MOD; the result's default is EQUAL
+        put_number(&mut compare, 2, 2); // target: MOD; result defaults to EQUAL
         put_bytes(&mut compare, 3, key.as_bytes());
         put_number(&mut compare, 6, mod_revision);
         let (mut success, mut failure) = (BytesMut::new(), BytesMut::new());
@@ -96,7 +96,7 @@ impl Channel {
         Ok(if succeeded { Ok(revision) } else { Err(current) })
     }
 
-    /// Sends one message and returns the answer's message.
+    /// Performs a unary gRPC call and returns the response message.
     async fn call(&mut self, method: &'static str, message: BytesMut) -> io::Result<BytesMut> {
         let uri = format!("http://{}{method}", self.authority);
         let request = http::Request::post(uri).header("content-type", "application/grpc").header("te", "trailers");
@@ -153,7 +153,7 @@ fn first_of_range(range: &[u8]) -> Option<Current> {
     Some(current)
 }
 
-/// The number in the field `wanted` of a message, or 0 if the message lacks this field.
+/// Returns the value of a varint field, or 0 if the field is absent.
 fn number(message: &[u8], wanted: u64) -> u64 {
     Fields(message)
         .find_map(|(field, value)| match value {
@@ -187,7 +187,7 @@ enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Iterates over the fields of a message that has only numbers and byte strings.
+/// Iterates over a protobuf message that contains only varint and length-delimited fields.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {

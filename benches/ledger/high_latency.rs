@@ -1,5 +1,6 @@
-//! The ledger with nodes that are far apart. Measures how long a write takes compared with the round trip that it needs, how many writes
-//! share one round trip, and how long a node takes to catch up, compared with a plain copy of the same bytes over the same link.
+//! Benchmarks the ledger over high-latency links. Measures write latency relative to the round-trip time, how many
+//! writes share a round trip, and a follower's catch-up time relative to a plain TCP copy of the same data over the
+//! same link.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -17,29 +18,29 @@ use testkit::wait_for;
 use crate::load::VALUE_BYTES;
 use crate::support::{argument, machine, quantile, verdict};
 
-/// Delay of a link, each way.
+/// One-way link latency.
 const DELAY: Duration = Duration::from_millis(50);
 const CLIENTS: usize = 64;
 
-/// Number and size of the values that are written while the follower is down.
+/// Count and size of the values written while the follower is down.
 const LARGE_VALUES: usize = 100;
 const LARGE_BYTES: usize = 1 << 20;
 
-/// Settings that keep the log long, so that the follower catches up from the log and not from a snapshot.
+/// Retains a long log so that the follower catches up from log entries instead of a snapshot.
 const LONG_LOG: &str = "[log]\nsnapshot_mib = 1000\n";
 
-/// Figures of one build in one round.
+/// Results for one build in one round.
 struct Figures {
-    /// Median time of a write when there is one client, in round trips.
+    /// Median write latency with one client, in round trips.
     write: f64,
-    /// Writes per second of 64 clients, divided by those of one client.
+    /// Write throughput of 64 clients relative to one client.
     gain: f64,
-    /// Time that the follower takes to catch up, divided by the time of a plain copy.
+    /// Follower catch-up time relative to a plain TCP copy.
     catch_up: f64,
     elections: f64,
 }
 
-/// A line of the table: its text, how to get the figure, the target as text, and whether a figure meets the target.
+/// A report row: label, metric accessor, target text and target predicate.
 type Line = (&'static str, fn(&Figures) -> f64, &'static str, fn(f64) -> bool);
 
 const LINES: [Line; 4] = [
@@ -49,7 +50,7 @@ const LINES: [Line; 4] = [
     ("elections meanwhile", |of| of.elections, "0", |figure| figure == 0.0),
 ];
 
-/// Measures, if this user may create network namespaces.
+/// Runs the benchmark, or skips it if network namespaces are unavailable.
 pub fn run() {
     for (option, work) in [("--receive", receive as fn(&str)), ("--send", send)] {
         let address: String = argument(option, String::new());
@@ -92,7 +93,7 @@ pub fn run() {
 async fn round(program: &Path, time: Duration) -> Figures {
     let mut machines = Machines::start(DELAY, program, LONG_LOG);
     let before = machines.settled().await;
-    // The client knows only the leader's address, and its link to the leader has no delay.
+    // The client connects only to the leader, over a link with no added latency.
     let users = machines.users(&[before.node.0]);
     let one = writes(&users, 1, time).await;
     let many = writes(&users, CLIENTS, time).await;
@@ -106,8 +107,7 @@ async fn round(program: &Path, time: Duration) -> Figures {
     let begun = now();
     machines.spawn(follower);
     let everybody = machines.users(&NODES);
-    // Hashing all data takes the nodes some time, so first wait until all of them have applied the same entry, and compare hashes only
-    // then.
+    // Hashing the full state is slow, so wait for equal applied indexes before comparing hashes.
     wait_for("the follower has applied everything", async || {
         let applied: Option<Vec<u64>> =
             everybody.status().await.iter().map(|report| Some(report.result.as_ref().ok()?.applied)).collect();
@@ -131,7 +131,7 @@ async fn round(program: &Path, time: Duration) -> Figures {
     }
 }
 
-/// Lets `clients` clients write without a pause for `time`. Returns how many seconds each write took.
+/// Runs `clients` closed-loop writers for the given duration and returns each write's latency in seconds.
 async fn writes(users: &Cluster, clients: usize, time: Duration) -> Vec<f64> {
     let end = now() + time;
     let client = async |client: usize| {
@@ -146,7 +146,7 @@ async fn writes(users: &Cluster, clients: usize, time: Duration) -> Vec<f64> {
     join_all((0..clients).map(client)).await.concat()
 }
 
-/// Writes per second of `clients` clients that always have a write in flight, from the seconds that each write took.
+/// Computes the writes per second of `clients` closed-loop clients from their latencies in seconds.
 fn per_second(clients: usize, took: &[f64]) -> f64 {
     clients as f64 * took.len() as f64 / took.iter().sum::<f64>()
 }
@@ -157,7 +157,7 @@ async fn put(users: &Cluster, key: String, bytes: usize) {
     users.write(fresh_id(), &Batch { operations: vec![put] }).await.unwrap();
 }
 
-/// Seconds that a plain TCP copy of the large values takes from one machine to another.
+/// Returns the seconds needed to copy the large values between two machines over plain TCP.
 fn plain_copy(from: u16, to: u16) -> f64 {
     let own = std::env::current_exe().unwrap();
     let address = format!("{}:9000", address(to));
@@ -173,11 +173,11 @@ fn receive(address: &str) {
     assert_eq!(received, (LARGE_VALUES * LARGE_BYTES) as u64);
 }
 
-/// Sends the large values and prints how many seconds passed until the receiver had all of them.
+/// Sends the large values and prints the seconds until the receiver has read them all.
 fn send(address: &str) {
     let (begun, mut stream) = loop {
         let begun = now();
-        // The receiver may not listen yet.
+        // The receiver may not be listening yet.
         match TcpStream::connect(address) {
             Ok(stream) => break (begun, stream),
             Err(_) => std::thread::sleep(Duration::from_millis(10)),

@@ -1,5 +1,5 @@
-//! A minimal client for our nodes: it sends one message at a time on a kept-alive connection, and of the answer's head it reads only the
-//! status and the length.
+//! A minimal HTTP/1.1 client for our nodes. It sends one request at a time over a keep-alive connection and parses only
+//! the status and content length of each response head.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
-/// Pause before a request is repeated, under the same id, after a 503: no leader was confirmed at that moment.
+/// Delay before retrying a request under the same ID after a 503, which means that no leader was confirmed.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Several clients of the key-value store on one connection. Its clones share it, and requests that wait leave together.
+/// Multiplexes several key-value clients over one connection. Clones share it, and queued requests are sent as one
+/// batch.
 #[derive(Clone)]
 pub struct Channel {
     requests: Arc<Requests>,
@@ -30,7 +31,7 @@ pub struct Channel {
 }
 
 struct Requests {
-    /// The first half of the request ids.
+    /// The high 64 bits of each request ID.
     id: u64,
     last: AtomicU64,
     waiting: Mutex<Vec<(BulkRequest, oneshot::Sender<BulkAnswer>)>>,
@@ -38,7 +39,7 @@ struct Requests {
 }
 
 impl Channel {
-    /// `id` keeps its request ids apart from those of all others.
+    /// Opens a channel. The ID prefix must be unique so that request IDs do not collide.
     pub async fn open(address: &str, id: u64) -> io::Result<Channel> {
         let connection = Connection::open(address).await?;
         let requests =
@@ -54,7 +55,7 @@ impl Channel {
         self.write(put).await?.map(drop).map_err(refused)
     }
 
-    /// Adds to a number. Returns false if less than the floor would come out.
+    /// Adds to a counter. Returns `false` if the result would be below `floor`.
     pub async fn add(&self, key: &str, by: i64, floor: Option<i64>) -> io::Result<bool> {
         match self.write(BatchOperation::Add { key: key.to_owned(), by, floor }).await? {
             Ok(results) => Ok(matches!(results[..], [KvResult::Sum(_)])),
@@ -129,7 +130,7 @@ pub struct Answer<'a> {
     body: &'a [u8],
 }
 
-/// Takes any refusal for an error.
+/// Converts any status other than 200 into an error.
 pub fn expect(answer: &Answer<'_>) -> io::Result<()> {
     if answer.status == 200 {
         return Ok(());
@@ -144,7 +145,7 @@ impl Connection {
         Ok(Connection { stream, host: address.to_owned(), request: Vec::new(), answer: vec![0; 4096] })
     }
 
-    /// Sends a request that a user has signed.
+    /// Sends a user-signed request.
     pub async fn signed(&mut self, asked: &Asked) -> io::Result<Answer<'_>> {
         let Asked { path, body, id, authorization, .. } = asked;
         let headers = format!("authorization: {authorization}\r\nidempotency-key: {id}\r\n");
@@ -184,7 +185,7 @@ impl Connection {
     }
 }
 
-/// Finds the status, and where the body starts and ends, once the answer's head is complete.
+/// Returns the status and the body's start and end offsets, or `None` until the response head is complete.
 fn parse(answer: &[u8]) -> Option<(u16, usize, usize)> {
     let start = answer.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
     let head = std::str::from_utf8(&answer[..start]).ok()?;

@@ -1,5 +1,6 @@
-//! What writers notice when the leader changes. Either the leader gets SIGTERM and hands over, or it is killed with -9. The clients are
-//! those of the library: each write has an id, is repeated under this id, and goes to the current leader.
+//! Measures the impact of a leader change on writers. The leader either receives SIGTERM and transfers leadership, or
+//! is killed with SIGKILL. The writers use the client library, which sends each write to the current leader and retries
+//! it under the same ID.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,21 +18,21 @@ use crate::load::VALUE_BYTES;
 use crate::support::{argument, machine, quantile, verdict};
 
 const NODES: u16 = 3;
-/// Time between two writes of the probe.
+/// Interval between the probe's writes.
 const STEP: Duration = Duration::from_millis(5);
-/// Number of clients that write without a pause.
+/// Number of closed-loop writers.
 const WRITERS: usize = 16;
-/// How long the clients write before the change of the leader, and again after it.
+/// How long the clients write before and after the leader change.
 const AROUND: Duration = Duration::from_millis(300);
 
-/// How the leader changes.
+/// The cause of a leader change.
 #[derive(Clone, Copy)]
 pub enum Change {
     HandOver,
     Kill,
 }
 
-/// What the writers of one trial have seen.
+/// Client-side statistics for one trial.
 #[derive(Default)]
 pub struct Seen {
     acknowledged: RefCell<Vec<Moment>>,
@@ -41,7 +42,8 @@ pub struct Seen {
     ends: Cell<bool>,
 }
 
-/// Prints how long no write is acknowledged, for each way to change the leader, and the longest call of clients that write without a pause.
+/// For each kind of leader change, prints the longest gap between acknowledged writes and the maximum latency of
+/// closed-loop writers.
 pub fn run() {
     let trials = argument("--trials", 20);
     println!("{}; {NODES} nodes, values of {VALUE_BYTES} bytes, {trials} changes each", machine());
@@ -80,7 +82,7 @@ pub fn run() {
     });
 }
 
-/// Changes the leader once while clients write.
+/// Triggers one leader change while clients are writing.
 pub async fn observed(cluster: &mut TestCluster, change: Change, writers: usize) -> Rc<Seen> {
     let before = cluster.settled().await;
     let leader = before.node.0;
@@ -107,8 +109,7 @@ pub async fn observed(cluster: &mut TestCluster, change: Change, writers: usize)
     seen
 }
 
-/// Writes until `seen.ends` is set. The probe starts a write every [`STEP`], whether or not the earlier ones have been answered; other
-/// writers wait for each answer.
+/// Writes until told to stop. The probe is open-loop and starts a write every [`STEP`]. Other writers are closed-loop.
 async fn write(client: Cluster, seen: Rc<Seen>, is_probe: bool) {
     let mut next = now();
     let mut under_way = Vec::new();
@@ -142,7 +143,7 @@ async fn call(client: Cluster, seen: Rc<Seen>) {
     seen.longest_ms.set(seen.longest_ms.get().max(now().since(begun).as_secs_f64() * 1000.0));
 }
 
-/// The longest time between two acknowledgements.
+/// Returns the longest gap between consecutive acknowledgments, in milliseconds.
 pub fn gap_ms(seen: &Seen) -> f64 {
     let acknowledged = seen.acknowledged.borrow();
     let gaps = acknowledged.windows(2).map(|pair| pair[1].since(pair[0]).as_secs_f64() * 1000.0);

@@ -1,4 +1,4 @@
-//! Clients that send requests without a pause, and the figures that they measure.
+//! A closed-loop load generator and its measurements.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -16,45 +16,45 @@ use crate::servers::{Servers, own_cpu_seconds};
 use crate::session::{self, Session};
 use crate::support::quantile;
 
-/// Size of a value, unless a row says otherwise.
+/// Default value size.
 pub const VALUE_BYTES: usize = 256;
 
-/// Number of keys that are written and read at random.
+/// Size of the key space for random reads and writes.
 const KEYS: u64 = 10_000;
 
-/// Start of the hot counter, high enough that it does not reach its floor during a measurement.
+/// Initial value of the hot counter, high enough that it never reaches its floor during a measurement.
 const PLENTY: i64 = 1_000_000_000;
 
-/// Start of the counter when it is meant to reach its floor, in addition to one per client.
+/// Initial counter value for the floor check, on top of one per client.
 const FEW: i64 = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// A durable write of a random key, with a value of this many bytes.
+    /// A durable write to a random key, with a value of this many bytes.
     Put(usize),
     /// A linearizable read of a random key.
     Read,
-    /// A read of a random key that one node answers alone, so that it may be old.
+    /// A possibly stale read of a random key, served by a single node.
     OldRead,
-    /// Nine linearizable reads to one write.
+    /// Linearizable reads and writes in a 9:1 ratio.
     Mixed,
-    /// Adds one to a single counter that all clients share.
+    /// Increments a counter shared by all clients.
     Add,
-    /// Takes one from a single counter that all clients share, never below zero.
+    /// Decrements a counter shared by all clients, with a floor of zero.
     Decrement,
-    /// A view of one hot image. Our cluster checks the signature, spends the view and seals the image's key to the reader. The others have no
-    /// such operation, so there it takes one from a counter instead.
+    /// A view of one hot image. Our cluster verifies the signature, spends the view and seals the image key to the
+    /// recipient. The other systems have no equivalent and decrement a counter instead.
     View,
 }
 
-/// The measurement of one row on one system in one round.
+/// Results of one scenario on one system in one round.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     pub per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
     pub operations: u64,
-    /// Attempts per completed operation. It exceeds one where clients collide in a compare-and-swap.
+    /// Attempts per completed operation. Exceeds 1 under compare-and-swap contention.
     pub tries: f64,
     pub server_cpu: f64,
     pub client_cpu: f64,
@@ -66,7 +66,7 @@ impl Figures {
         self.server_cpu / self.operations.max(1) as f64 * 10_000.0
     }
 
-    /// The client's share of all processor time.
+    /// Returns the client's share of total CPU time.
     pub fn client_share(&self) -> f64 {
         self.client_cpu / (self.client_cpu + self.server_cpu)
     }
@@ -88,15 +88,15 @@ impl fmt::Display for Figures {
     }
 }
 
-/// All clients with their connections.
+/// A set of connected clients that all run one operation.
 pub struct Load {
     pub operation: Operation,
     sessions: Vec<Session>,
-    /// Number of decrements that the servers have acknowledged.
+    /// Number of acknowledged decrements.
     decrements: i64,
 }
 
-/// What one client has measured.
+/// One client's measurements.
 #[derive(Default)]
 struct Seen {
     latencies_ms: Vec<f64>,
@@ -131,7 +131,7 @@ impl Load {
         .await;
     }
 
-    /// Lets all clients send requests without a pause for `time`.
+    /// Runs all clients in a closed loop for the given duration.
     pub async fn run(&mut self, time: Duration) -> Figures {
         let operation = self.operation;
         let start = now();
@@ -188,8 +188,8 @@ impl Load {
         }
     }
 
-    /// Checks that each acknowledged decrement took exactly one. Then lets the clients empty a counter with few left: they must get exactly
-    /// as many as there were, and the counter must stop at zero.
+    /// Verifies that each acknowledged decrement subtracted exactly one. Then drains a small counter concurrently: the
+    /// number of successful decrements must equal its initial value, and it must stop at zero.
     pub async fn check_floor(&mut self, servers: &Servers) {
         self.counter_is(PLENTY - self.decrements).await;
         let few = self.sessions.len() as i64 + FEW;
@@ -207,14 +207,14 @@ impl Load {
         self.counter_is(0).await;
     }
 
-    /// Checks the counter. JetStream's reads may be old for a moment.
+    /// Waits for the counter to reach the expected value, because JetStream reads can be briefly stale.
     async fn counter_is(&mut self, due: i64) {
         let session = &mut self.sessions[0];
         wait_for(&format!("the counter is {due}"), async || (session.value().await.unwrap() == due).then_some(()))
             .await;
     }
 
-    /// Runs `work` for all clients at the same time.
+    /// Runs `work` concurrently on every session.
     async fn each<T, F>(&mut self, work: impl Fn(u64, Session) -> F) -> Vec<T>
     where
         T: Send + 'static,
@@ -241,7 +241,7 @@ impl Load {
     }
 }
 
-/// Makes one image, and many programs of one user, who may open this image very often.
+/// Seals one image and opens `clients` sessions for a single recipient with the maximum view quota.
 async fn readers(cluster: &TestCluster, address: &str, clients: usize) -> Vec<Session> {
     let alice = Person::register(cluster, "alice", 1).await;
     let bob = Person::register(cluster, "bob", 2).await;
@@ -255,7 +255,8 @@ async fn readers(cluster: &TestCluster, address: &str, clients: usize) -> Vec<Se
     join_all((0..clients).map(reader)).await
 }
 
-/// Processor time of the public-key work in 10,000 views, in seconds. Each view checks one signature and seals one key to a user.
+/// Measures the CPU seconds of public-key cryptography in 10,000 views. Each view verifies one signature and seals one
+/// key.
 pub fn bare_view_cpu() -> f64 {
     const TIMES: u32 = 2_000;
     let secret = UserSecret::from_bytes(&[1; 64]);

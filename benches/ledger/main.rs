@@ -1,15 +1,17 @@
-//! Compares the ledger with etcd and NATS JetStream in one run: `cargo bench --bench ledger -- --help`. Four measurements run by themselves:
-//! links with a delay, changes of the leader, a store that grows, and the time of a restart.
+//! Benchmarks the ledger against etcd and NATS JetStream in one run: `cargo bench --bench ledger -- --help`. Four
+//! further benchmarks run separately: high-latency links, leader changes, store growth and restart time.
 //!
-//! Each system has three nodes, as processes with directories of their own. A majority syncs every write before it is acknowledged.
+//! Each system runs as three processes with separate data directories. Every write is synced on a majority before it is
+//! acknowledged.
 //!
-//! This process is the client, with one thread. It uses the public APIs over kept-alive connections to the leader: HTTP/1.1 with our nodes,
-//! gRPC over HTTP/2 with etcd, and JetStream's own protocol. Sixteen clients share a connection, which is best for etcd and JetStream, and
-//! requests that wait for it leave together. The client shares the cores with the servers, so it is lean, and the table shows its part of
-//! the processor time.
+//! This process is the single-threaded client. It uses each system's public API over keep-alive connections to the
+//! leader: HTTP/1.1 for our nodes, gRPC over HTTP/2 for etcd, and the NATS protocol for JetStream. Sixteen clients
+//! share each connection, which is optimal for etcd and JetStream, and queued requests are batched. The client shares
+//! CPU cores with the servers, so it is kept minimal, and the table reports its share of CPU time.
 //!
-//! In each round every system is started anew, does all rows and is stopped, so that no two systems run at the same time. Their order
-//! changes from round to round. A figure is the median over the rounds. A ratio of two systems is the median of the rounds' ratios.
+//! In each round, every system is started fresh, runs all scenarios and is stopped, so no two systems run concurrently.
+//! The order rotates between rounds. Each result is the median across rounds, and each ratio is the median of the
+//! per-round ratios.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -58,9 +60,9 @@ cargo bench --bench ledger -- restart      how long a node takes that starts on 
 
 etcd 3.5 and nats-server 2.12 or newer must be in PATH; Debian has them as `etcd-server` and `nats-server`. TMPDIR must be on a real disk.";
 
-/// The rows: name, operation, clients. In the rows that are called `alone…`, each client has a connection of its own. Before the first row
-/// that is called `dead…`, a node that does not lead is killed. The same rows with all nodes stand just before, because a cluster becomes
-/// slower as it fills.
+/// Scenarios as (name, operation, clients). In `alone…` scenarios, each client has its own connection. A follower is
+/// killed before the first `dead…` scenario. The matching all-nodes scenarios run immediately before those, because a
+/// cluster slows down as it fills.
 const ROWS: [(&str, Operation, usize); 17] = [
     ("put-1", Operation::Put(VALUE_BYTES), 1),
     ("put-16", Operation::Put(VALUE_BYTES), 16),
@@ -81,10 +83,10 @@ const ROWS: [(&str, Operation, usize); 17] = [
     ("dead-read-64", Operation::Read, 64),
 ];
 
-/// How long a row may take in addition to its measured time. This covers writing every key once, and the warm-up.
+/// Time allowed per scenario beyond its measurement time, for preloading the keys and warming up.
 const ROW_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long each row's load runs before the measurement starts.
+/// How long each scenario runs before measurement starts.
 const WARM_UP: Duration = Duration::from_millis(700);
 
 fn main() {
@@ -123,7 +125,7 @@ fn main() {
                 let mut all_run = true;
                 for &(name, operation, clients) in &rows {
                     if operation == Operation::Read && matches!(servers, Servers::JetStream(_)) {
-                        // It has no linearizable reads.
+                        // JetStream does not support linearizable reads.
                         continue;
                     }
                     servers.follow().await;
@@ -171,7 +173,7 @@ fn systems(program: PathBuf) -> Vec<System> {
     [ours].into_iter().chain(here).collect()
 }
 
-/// Measures one row on one system, after a warm-up.
+/// Measures one scenario on one system, after a warm-up.
 async fn row(servers: &Servers, mut load: Load, time: Duration) -> Figures {
     load.run(WARM_UP).await;
     let (cpu, own) = (servers.cpu_seconds(), servers::own_cpu_seconds());

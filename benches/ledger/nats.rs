@@ -1,5 +1,5 @@
-//! A client for JetStream's key-value store: the text protocol of NATS, as far as the benchmark needs it. A key is a subject of a stream that
-//! keeps one message for each subject.
+//! A minimal client for JetStream's key-value store, implementing just enough of the NATS text protocol for the
+//! benchmark. Each key is a subject in a stream that retains one message per subject.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::grpc::Current;
 
-/// One connection. Its clones share it, and requests that wait leave together.
+/// A NATS connection. Clones share it, and queued requests are written together.
 #[derive(Clone)]
 pub struct Channel {
     requests: Arc<Requests>,
@@ -26,7 +26,7 @@ pub struct Channel {
 
 #[derive(Default)]
 struct Requests {
-    /// How the subjects begin on which this connection gets its answers.
+    /// Prefix of this connection's reply subjects.
     answers: String,
     state: Mutex<State>,
     has_work: Notify,
@@ -39,18 +39,18 @@ struct State {
     last: u64,
 }
 
-/// An answer. `head` has the headers, and is empty for an answer without any.
+/// A reply. `head` holds the headers and is empty if there are none.
 struct Message {
     head: Bytes,
     body: Bytes,
 }
 
-/// What the stream says of a message that it was sent.
+/// JetStream's acknowledgment of a published message.
 #[derive(Deserialize)]
 struct Acknowledged {
     #[serde(default)]
     seq: u64,
-    /// The sum, if the message added to one.
+    /// The new counter value, if the message was an increment.
     val: Option<String>,
     error: Option<Value>,
 }
@@ -70,7 +70,7 @@ impl Channel {
         Ok(Channel { requests, _tasks: Arc::new(tasks) })
     }
 
-    /// Makes the key-value store and the stream of sums, unless they are there. Returns the name of the node that leads the store.
+    /// Creates the key-value store and the counter stream if they do not exist. Returns the name of the store's leader.
     pub async fn make_store(&self) -> io::Result<String> {
         let of_sums = json!({ "name": "sums", "subjects": ["sum.>"], "allow_msg_counter": true });
         let leader_of_sums = self.make_stream(of_sums).await?;
@@ -80,7 +80,7 @@ impl Channel {
         });
         let leader = self.make_stream(store).await?;
         if leader_of_sums != leader {
-            // Clients are connected to one node, which should lead both.
+            // Clients connect to a single node, which should be the leader of both streams.
             let wish = json!({ "placement": { "preferred": leader } });
             self.call("$JS.API.STREAM.LEADER.STEPDOWN.sums", "", wish.to_string().as_bytes()).await?;
             return Err(io::Error::other("the sums have another leader"));
@@ -88,7 +88,7 @@ impl Channel {
         Ok(leader)
     }
 
-    /// Makes a stream on three nodes, unless it is there, and returns the name of the node that leads it.
+    /// Creates a stream with three replicas if it does not exist, and returns the name of its leader.
     async fn make_stream(&self, mut config: Value) -> io::Result<String> {
         config["num_replicas"] = 3.into();
         config["storage"] = "file".into();
@@ -106,14 +106,14 @@ impl Channel {
         error.map_or(Ok(()), |error| Err(io::Error::other(format!("JetStream refused: {error}"))))
     }
 
-    /// Adds one to a number for which JetStream keeps the sum. Such a number has no floor.
+    /// Increments a native JetStream counter, which has no floor.
     pub async fn add(&self) -> io::Result<()> {
         let answer = self.call("sum.bench", "Nats-Incr: 1\r\n", b"").await?;
         let Acknowledged { val, error, .. } = serde_json::from_slice(&answer.body)?;
         val.map(drop).ok_or_else(|| io::Error::other(format!("JetStream has not added: {error:?}")))
     }
 
-    /// Reads a key; one that is absent is empty. The node that is asked answers alone, and may lag behind.
+    /// Reads a key, returning an empty value if it is absent. The read is served by a single node and may be stale.
     pub async fn get(&self, key: &str) -> io::Result<Current> {
         let answer = self.call(&format!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), "", b"").await?;
         let head = std::str::from_utf8(&answer.head).map_err(io::Error::other)?;
@@ -122,7 +122,7 @@ impl Channel {
         Ok(mod_revision.map_or_else(Current::default, |mod_revision| Current { value: answer.body, mod_revision }))
     }
 
-    /// Writes `value` if the key's last change was at `mod_revision`, and returns the new revision.
+    /// Writes `value` if the key's modification revision equals `mod_revision`, and returns the new revision.
     pub async fn swap(&self, key: &str, mod_revision: u64, value: &[u8]) -> io::Result<Option<u64>> {
         let head = format!("Nats-Expected-Last-Subject-Sequence: {mod_revision}\r\n");
         let answer = self.call(&format!("$KV.bench.{key}"), &head, value).await?;
@@ -177,12 +177,13 @@ async fn read(mut reader: OwnedReadHalf, requests: Arc<Requests>) -> io::Result<
             }
         }
     }
-    // Those who still wait learn that no answer comes.
+    // Drop the senders so that pending requests fail.
     requests.state.lock().waiting.clear();
     Ok(())
 }
 
-/// Takes the next message out of the buffer, once it is complete, with its subject. A line that brings no message has its first word instead.
+/// Removes the next complete message from the buffer and returns it with its subject. For a control line, the operation
+/// name replaces the subject.
 fn next(buffer: &mut BytesMut) -> io::Result<Option<(String, Message)>> {
     let Some(end) = buffer.windows(2).position(|window| window == b"\r\n") else { return Ok(None) };
     let line = std::str::from_utf8(&buffer[..end]).map_err(io::Error::other)?;

@@ -1,6 +1,6 @@
-//! How long a restart takes, from the start of the process to the first linearizable read. The cluster has one node, whose directory holds
-//! a snapshot of 100,000 keys and 100,000 log entries behind it. Raft itself writes this directory, with one write in each entry, which is
-//! the worst case.
+//! Measures restart time, from process start to the first linearizable read. The single node's directory holds a
+//! snapshot of 100,000 keys followed by 100,000 log entries. The directory is written by Raft itself with one write per
+//! entry, which is the worst case.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ const ENTRIES: u64 = 100_000;
 const ROUNDS: usize = 5;
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// Prepares the directory, restarts a node on it several times and prints the times.
+/// Prepares the data directory, restarts a node from it several times and prints the timings.
 pub fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! Three nodes of each system: starts and stops them, finds their leader, and reads their processor time and memory.
+//! Manages a three-node cluster of each system: startup, shutdown, leader discovery, and CPU and memory usage.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use crate::support::{cpu_seconds, memory_mib};
 use crate::{grpc, nats};
 
-/// The name of the build of ours that another one is compared with.
+/// Display name of a second build of our node, used as the comparison.
 pub const OTHER_BUILD: &str = "other";
 
-/// A system to measure.
+/// A system under test.
 pub enum System {
     Ours { name: &'static str, program: PathBuf },
     Etcd,
@@ -47,7 +47,7 @@ impl System {
         }
     }
 
-    /// What another system says of its version; `None` if it is not installed.
+    /// Returns an external system's version string, or `None` if it is not installed.
     pub fn version(&self) -> Option<String> {
         let program = match self {
             System::Ours { .. } => return None,
@@ -59,14 +59,14 @@ impl System {
     }
 }
 
-/// Three running nodes. Dropping the value stops them.
+/// A running three-node cluster, stopped on drop.
 pub enum Servers {
     Ours { cluster: TestCluster, leader: u16 },
     Etcd(Peer),
     JetStream(Peer),
 }
 
-/// Three processes of another system, in the order of their ports, and the one that leads.
+/// The three processes of an external system, in port order, and the index of the leader.
 pub struct Peer {
     processes: Vec<Child>,
     ports: [u16; 3],
@@ -89,7 +89,7 @@ impl Servers {
         }
     }
 
-    /// The address on which the leader serves clients.
+    /// Returns the leader's client address.
     pub fn leader(&self) -> String {
         match self {
             Servers::Ours { cluster, leader } => cluster.url(*leader).trim_start_matches("http://").to_owned(),
@@ -97,14 +97,14 @@ impl Servers {
         }
     }
 
-    /// Finds our leader again, which may have handed over since.
+    /// Rediscovers our cluster's leader, in case leadership was transferred.
     pub async fn follow(&mut self) {
         if let Servers::Ours { cluster, leader } = self {
             *leader = cluster.settled().await.node.0;
         }
     }
 
-    /// Ends one node that does not lead, as kill -9 does.
+    /// Kills one follower with SIGKILL.
     pub fn kill_follower(&mut self) {
         match self {
             Servers::Ours { cluster, leader } => cluster.kill(*leader % 3 + 1),
@@ -123,12 +123,12 @@ impl Servers {
         }
     }
 
-    /// Processor time of all three nodes so far, in user and kernel mode.
+    /// Returns the total user and system CPU time of all three nodes.
     pub fn cpu_seconds(&self) -> f64 {
         self.pids().iter().map(|pid| cpu_seconds(*pid)).sum()
     }
 
-    /// Resident memory of the largest of the three nodes.
+    /// Returns the highest resident memory among the three nodes.
     pub fn memory_mib(&self) -> f64 {
         self.pids().iter().map(|pid| memory_mib(*pid)).fold(0.0, f64::max)
     }
@@ -143,7 +143,7 @@ impl Drop for Peer {
     }
 }
 
-/// Finds free ports. All listeners are open at the same time, so that no port is returned twice.
+/// Finds free ports. All listeners are held open together so that the ports are distinct.
 fn free_ports<const N: usize>() -> [u16; N] {
     let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.each_ref().map(|listener| listener.local_addr().unwrap().port())
@@ -190,7 +190,7 @@ async fn start_etcd() -> Peer {
     peer
 }
 
-/// Three nodes that sync each write before they acknowledge it, with a key-value store and a stream of sums.
+/// Starts three nodes that fsync each write before acknowledging it, with a key-value store and a counter stream.
 async fn start_jetstream() -> Peer {
     let directory = tempfile::tempdir().unwrap();
     let ports = free_ports::<6>();
@@ -213,7 +213,7 @@ async fn start_jetstream() -> Peer {
         Peer { processes: processes.collect(), ports: [first, second, third], leader: 0, _directory: directory };
     peer.leader = wait_for("JetStream has a leader", async || {
         let channel = nats::Channel::open(&address(first)).await.ok()?;
-        // A request that comes too early gets no answer.
+        // A request sent too early never gets a response.
         let leader = timeout(Duration::from_secs(2), channel.make_store()).await.ok()?.ok()?;
         leader.strip_prefix('n')?.parse().ok()
     })

@@ -1,4 +1,4 @@
-//! One client's connection to the leader of a system, and the same operations on each system.
+//! A client session with a system's leader, exposing the same operations for every system.
 
 use std::io;
 
@@ -12,32 +12,32 @@ use crate::{http1, nats};
 
 const COUNTER: &str = "counter";
 
-/// Clients that share a connection, unless a row says otherwise. More or fewer make etcd and JetStream slower.
+/// Default number of clients per connection. Both higher and lower values slow down etcd and JetStream.
 pub const CLIENTS_A_CONNECTION: usize = 16;
 
 pub enum Session {
     Ours(http1::Channel),
-    /// One that opens an image. Its requests are signed, and each travels alone.
+    /// A session that views an image. Its requests are signed and never batched.
     Reader {
         connection: http1::Connection,
         reader: Box<Person>,
         body: Vec<u8>,
     },
-    /// Another system, and the counter as this client knows it.
+    /// A session with an external system, with this client's cached counter value.
     Peer {
         store: Store,
         counter: Option<Current>,
     },
 }
 
-/// A key-value store whose keys have revisions.
+/// An external key-value store with per-key revisions.
 #[derive(Clone)]
 pub enum Store {
     Etcd(grpc::Channel),
     JetStream(nats::Channel),
 }
 
-/// Connects this many clients to the leader, `on_one` of them with each connection.
+/// Connects `clients` sessions to the leader, with at most `on_one` per connection.
 pub async fn connect(servers: &Servers, clients: usize, on_one: usize) -> io::Result<Vec<Session>> {
     let address = servers.leader();
     let connections = clients.div_ceil(on_one);
@@ -46,7 +46,7 @@ pub async fn connect(servers: &Servers, clients: usize, on_one: usize) -> io::Re
         let sharing = (connection..clients).step_by(connections);
         let store = match servers {
             Servers::Ours { .. } => {
-                // The time keeps the request ids apart from those of earlier rows.
+                // The timestamp keeps request IDs distinct from those of earlier scenarios.
                 let id = image_cloud_base::time::unix_millis() << 16 | connection as u64;
                 let channel = http1::Channel::open(&address, id).await?;
                 sessions.extend(sharing.map(|_| Session::Ours(channel.clone())));
@@ -70,7 +70,7 @@ impl Session {
         }
     }
 
-    /// Reads a key, and returns the length of its value. If it `may_be_old`, one node answers alone.
+    /// Reads a key and returns the length of its value. If `may_be_old` is set, a single node serves the read.
     pub async fn read(&mut self, key: &str, may_be_old: bool) -> io::Result<usize> {
         Ok(self.get(key, may_be_old).await?.len())
     }
@@ -86,17 +86,15 @@ impl Session {
         }
     }
 
-    /// Sets the counter.
     pub async fn set(&mut self, value: i64) -> io::Result<()> {
         self.put(COUNTER, value.to_string().as_bytes()).await
     }
 
-    /// The counter's value.
     pub async fn value(&mut self) -> io::Result<i64> {
         parse(&self.get(COUNTER, false).await?)
     }
 
-    /// Adds one to a counter that has no floor. Returns the number of tries.
+    /// Increments a counter with no floor and returns the number of attempts.
     pub async fn add(&mut self) -> io::Result<u64> {
         match self {
             Session::Ours(channel) => channel.add(COUNTER, 1, None).await.map(|_| 1),
@@ -106,7 +104,7 @@ impl Session {
         }
     }
 
-    /// Takes one from the counter unless it is at zero. Returns whether it did so, and the number of tries.
+    /// Decrements the counter unless it is zero. Returns whether it was decremented, and the number of attempts.
     pub async fn decrement(&mut self) -> io::Result<(bool, u64)> {
         match self {
             Session::Ours(channel) => Ok((channel.add(COUNTER, -1, Some(0)).await?, 1)),
@@ -115,7 +113,7 @@ impl Session {
         }
     }
 
-    /// Opens the image; elsewhere takes one from the counter. Returns the number of tries.
+    /// Views the image, or decrements the counter on systems without views. Returns the number of attempts.
     pub async fn view(&mut self) -> io::Result<u64> {
         let Session::Reader { connection, reader, body } = self else {
             let (done, tries) = self.decrement().await?;
@@ -131,12 +129,13 @@ impl Store {
     async fn get(&mut self, key: &str, may_be_old: bool) -> io::Result<Current> {
         match self {
             Store::Etcd(channel) => channel.get(key, may_be_old).await,
-            // JetStream has no other reads than those that one node answers alone.
+            // JetStream only supports single-node reads, which may be stale.
             Store::JetStream(channel) => channel.get(key).await,
         }
     }
 
-    /// Adds to the counter by compare-and-swap, unless it would fall below zero. Returns whether it did so, and the number of tries.
+    /// Adds to the counter with a compare-and-swap loop, unless the result would be negative. Returns whether it was
+    /// updated, and the number of attempts.
     async fn change(&mut self, counter: &mut Option<Current>, by: i64) -> io::Result<(bool, u64)> {
         for tries in 1.. {
             let (known, is_fresh) = match counter.take() {
@@ -145,7 +144,7 @@ impl Store {
             };
             let next = parse(&known.value)? + by;
             if next < 0 {
-                // The value that this client knows may be old, so only a fresh read can tell that the counter is at zero.
+                // The cached value may be stale, so only a fresh read can confirm that the counter is zero.
                 if is_fresh {
                     return Ok((false, tries));
                 }

@@ -1,5 +1,6 @@
-//! Prints the medians of all rounds side by side, and the ratio to each other system beside its target. A ratio of two systems is the median of the
-//! rounds' ratios. On a shared machine the speed changes from minute to minute, but it affects both systems of one round alike.
+//! Prints each system's median results side by side, with ratios and their targets. Each ratio is the median of the
+//! per-round ratios: a shared machine's speed varies from minute to minute, but affects both systems in a round
+//! equally.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +9,7 @@ use crate::load::Figures;
 use crate::servers::{OTHER_BUILD, System};
 use crate::support::{quantile, verdict};
 
-/// A line of the table: the row that it is from, its text, how to get the figure, and the target for the ratio of ours to etcd's.
+/// A report row: scenario, label, metric accessor and the target ratio of our result to etcd's.
 type Line = (&'static str, &'static str, fn(&Figures) -> f64, Option<Target>);
 
 enum Target {
@@ -18,7 +19,7 @@ enum Target {
 
 use Target::{AtLeast, AtMost};
 
-/// The target for the ratio beside any other system than etcd.
+/// Target ratio against systems other than etcd.
 const AHEAD: f64 = 1.0;
 
 const LINES: [Line; 31] = [
@@ -63,10 +64,10 @@ fn p50(figures: &Figures) -> f64 {
     figures.p50_ms
 }
 
-/// All figures of all rounds.
+/// Measurements from all rounds.
 pub struct Table {
     names: Vec<&'static str>,
-    /// The figures by system and row, then by round.
+    /// Keyed by system and scenario, then by round.
     figures: BTreeMap<(usize, &'static str), BTreeMap<usize, Figures>>,
 }
 
@@ -79,8 +80,8 @@ impl Table {
         self.figures.entry((system, row)).or_default().insert(round, figures);
     }
 
-    /// Prints the processor time of a view as a multiple of a plain write with its public-key work, if both rows were measured. `bare` is
-    /// the time of this public-key work. It is measured only once, so the ratio is one of medians.
+    /// Prints the CPU cost of a view relative to a plain write plus the view's public-key operations, if both scenarios
+    /// were measured. `bare` is the cost of those operations. It is measured only once, so this is a ratio of medians.
     pub fn print_view(&self, bare: f64) {
         let cost = |row| self.cell(0, row, Figures::cpu_per_10k).map(|(median, _)| median);
         let (Some(view), Some(put)) = (cost("view-64"), cost("alone-put-64")) else { return };
@@ -92,7 +93,7 @@ impl Table {
         );
     }
 
-    /// Prints for each system which part of its speed is left while a node is dead.
+    /// Prints the fraction of each system's throughput that remains with one node down.
     pub fn print_dead(&self) {
         for (system, name) in self.names.iter().enumerate() {
             for (dead, alive, what) in [("dead-put-64", "put-64", "puts"), ("dead-read-64", "read-64", "reads")] {
@@ -105,7 +106,7 @@ impl Table {
         }
     }
 
-    /// The median over the rounds, and as text with the least and the greatest in brackets.
+    /// Returns the median across rounds, and its display text in the form `median [min-max]`.
     fn cell(&self, system: usize, row: &'static str, figure: fn(&Figures) -> f64) -> Option<(f64, String)> {
         let rounds: Vec<f64> = self.figures.get(&(system, row))?.values().map(figure).collect();
         let [least, median, greatest] = [0.0, 0.5, 1.0].map(|share| quantile(&rounds, share));
@@ -113,7 +114,7 @@ impl Table {
         Some((median, text))
     }
 
-    /// Our figure divided by the other system's: the median over the rounds in which both were measured.
+    /// Returns our result divided by the other system's, as the median over the rounds that measured both.
     fn ratio(&self, system: usize, row: &'static str, figure: fn(&Figures) -> f64) -> Option<f64> {
         let (ours, theirs) = (self.figures.get(&(0, row))?, self.figures.get(&(system, row))?);
         let both = ours.iter().filter_map(|(round, ours)| Some(figure(ours) / figure(theirs.get(round)?)));
@@ -160,7 +161,7 @@ impl fmt::Display for Table {
 }
 
 impl Target {
-    /// The target beside another system: the one of the line beside etcd, and otherwise just to be ahead.
+    /// Returns the target against `system`: this row's own target for etcd, and parity for any other system.
     fn beside(&self, system: &str) -> Target {
         match *self {
             AtLeast(must) => AtLeast(if system == "etcd" { must } else { AHEAD }),

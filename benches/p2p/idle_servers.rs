@@ -1,4 +1,5 @@
-//! What the nodes pay for people who hand out pictures: for many who wait to be called, and for ten transfers through one node.
+//! Measures the relay's overhead on the nodes: many idle users awaiting connections, and ten concurrent transfers
+//! through one node.
 
 use std::time::Duration;
 
@@ -17,20 +18,17 @@ use tokio::time::sleep;
 use crate::support::{cpu_seconds, memory_mib, verdict};
 use crate::{NOWHERE, Scene, peak_mib};
 
-/// The period in which each person's program reports to the cluster once.
+/// How often each user's client announces its presence.
 const ROUND: Duration = Duration::from_secs(60);
 const SHARE_TARGET: f64 = 0.01;
 
-/// Registrations in flight at the same time.
 const AT_ONCE: usize = 32;
 
-/// Transfers of each of the two readers.
 const OF_ONE: usize = 5;
-/// Bytes that go through each transfer.
 const BYTES: u64 = 200 << 20;
 const MORE_MEMORY_TARGET_MIB: f64 = 8.0;
 
-/// Measures the leader's processor time while `people` people are present, each waiting at the leader to be called.
+/// Measures the leader's CPU usage while the given number of users are online and waiting on its relay.
 pub async fn many(people: usize) {
     let cluster = TestCluster::start(3, "").await;
     let leader = cluster.settled().await.node;
@@ -52,7 +50,7 @@ pub async fn many(people: usize) {
     let alone = cpu_seconds(process) - before;
     let before = cpu_seconds(process);
     let turns = signers.iter().enumerate().map(async |(number, signer)| {
-        // Spread the people over the whole seconds of the period, as their programs do.
+        // Spread the announcements over the interval in whole seconds, as real clients do.
         let until = Duration::from_secs(ROUND.as_secs() * number as u64 / people as u64);
         sleep(until).await;
         let presence = Presence { addresses: vec![NOWHERE.parse().unwrap()], node: Some(leader) };
@@ -66,7 +64,7 @@ pub async fn many(people: usize) {
     println!("  {people} people who wait: {:.2} % of a core at the leader, {verdict}", cost * 100.0);
 }
 
-/// Measures a node's memory while two readers have five transfers each through it, all at the same time.
+/// Measures a node's memory growth while it relays five concurrent transfers for each of two recipients.
 pub async fn transfers() {
     let scene = Scene::begin(1, 100_000).await;
     let [alice, bob, carol] =
@@ -88,7 +86,7 @@ pub async fn transfers() {
     }
     let process = process_of(&scene.cluster, node);
     let before = memory_mib(process);
-    // Resets the process's peak memory, which the kernel keeps as `VmHWM`.
+    // Reset the process's peak RSS (`VmHWM`).
     std::fs::write(format!("/proc/{process}/clear_refs"), "5").unwrap();
     let sent = lines.into_iter().map(async |(mut from, to)| {
         let (mut sent, mut got, mut nowhere) = (repeat(7).take(BYTES), to.take(BYTES), sink());

@@ -1,8 +1,9 @@
-//! How fast pictures get from one person's machine to another's, compared with curl: `cargo bench --bench peers -- --help`.
+//! Benchmarks peer-to-peer image transfers against curl: `cargo bench --bench peers -- --help`.
 //!
-//! Everything runs on loopback: three nodes, `client serve` for alice, and `client fetch` for bob. The yardstick is curl, which downloads
-//! the same files over TLS from a handler that only reads them from disk. Each figure is the whole run of a program, including its start.
-//! The programs take turns, and the quickest run of each counts. Memory is the highest value that `/proc` shows while the program runs.
+//! Everything runs on loopback: three nodes, `client serve` for Alice and `client fetch` for Bob. The baseline is curl
+//! downloading the same files over TLS from a static file handler. Each timing covers a whole process run, including
+//! startup. The runs are interleaved, and the fastest of each kind is reported. Memory is the peak reported by `/proc`
+//! while the process runs.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -47,7 +48,7 @@ const DIRECT_TARGET: f64 = 0.6;
 const THROUGH_A_NODE_TARGET: f64 = 0.3;
 const MEMORY_TARGET_MIB: f64 = 32.0;
 
-/// An address on which nobody listens.
+/// An address with no listener.
 const NOWHERE: &str = "127.0.0.1:1";
 
 fn main() {
@@ -97,7 +98,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
         owner.write(&LetterRequest::Appear(presence)).await.unwrap();
         joined = run(&mut fetch(&scene.fresh("joined")), &mut memory).await.min(joined);
         scene.offer_again().await;
-        // Start alice's program again, so that it announces her real addresses.
+        // Restart Alice's server so that it announces her real addresses again.
         alice.kill().await.unwrap();
         alice = scene.serve();
         node = wait_for("alice is here again", async || {
@@ -122,7 +123,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
     }
 }
 
-/// A cluster, and the locked files that alice offers to bob.
+/// A cluster and the sealed files that Alice offers to Bob.
 struct Scene {
     cluster: TestCluster,
     files: Vec<SealedFile>,
@@ -157,7 +158,7 @@ impl Scene {
         for number in 1..=files {
             let path = scene.path("alice").join(format!("locked_{number}.png"));
             let mut file = SealedFile::of(fs::read(&path).unwrap().into(), Limits::default()).unwrap();
-            // The transfer does not look into the file. Random bytes at its end make it as long as it should be.
+            // Transfers do not parse the file, so pad it to the target size with random bytes.
             let mut long = file.bytes.to_vec();
             long.resize_with(bytes, rand::random);
             fs::write(&path, &long).unwrap();
@@ -180,7 +181,7 @@ impl Scene {
         self.cluster.directory().join(name)
     }
 
-    /// Returns an empty directory, even if there was one of this name.
+    /// Creates an empty directory, replacing any existing one.
     fn fresh(&self, name: &str) -> PathBuf {
         let path = self.path(name);
         let _ = fs::remove_dir_all(&path);
@@ -192,7 +193,7 @@ impl Scene {
         self.cluster.client_command(&format!("{arguments} --keys {}", self.path("keys").display()))
     }
 
-    /// Starts alice's program, which hands out her files.
+    /// Starts `client serve` for Alice.
     fn serve(&self) -> tokio::process::Child {
         let mut serve = self.client("serve --user alice --page-port 0");
         serve.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap()
@@ -207,7 +208,7 @@ impl Scene {
     }
 }
 
-/// Runs a program and returns how many seconds that took. Raises `memory` to the program's peak, in MiB, if this is higher.
+/// Runs a command and returns the elapsed seconds. Raises `memory` to the process's peak, in MiB, if that is higher.
 async fn run(command: &mut tokio::process::Command, memory: &mut f64) -> f64 {
     let start = now();
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -231,7 +232,7 @@ fn peak_mib(pid: u32) -> Option<f64> {
     line.trim().trim_end_matches(" kB").parse::<f64>().ok().map(|kibibytes| kibibytes / 1024.0)
 }
 
-/// Serves the locked files of `directory` over TLS by their numbers. Returns the server's address.
+/// Serves the sealed files in `directory` by number over TLS, and returns the base URL.
 async fn bare(directory: PathBuf) -> String {
     let valid = Validity::of_node(unix_millis() / 1000);
     let authority = Authority::fresh(valid).unwrap();

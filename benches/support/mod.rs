@@ -1,14 +1,14 @@
-//! Helpers for the benchmarks that run whole programs: numbers from the command line, order statistics, the state of the machine.
+//! Helpers for benchmarks that run whole binaries: argument parsing, quantiles, and process and host statistics.
 
 use std::str::FromStr;
 
-/// The value after `--name` on the command line, or the default.
+/// Parses the value that follows the flag `name` on the command line, or returns `default`.
 pub fn argument<T: FromStr>(name: &str, default: T) -> T {
     let Some(text) = std::env::args().skip_while(|word| word != name).nth(1) else { return default };
     text.parse().unwrap_or_else(|_| panic!("{name} \"{text}\" is not a number"))
 }
 
-/// Prints the help if the command line asks for it. Returns whether it did.
+/// Prints `help` and returns `true` if `--help` or `-h` was passed.
 pub fn helped(help: &str) -> bool {
     let asked = std::env::args().any(|word| word == "--help" || word == "-h");
     if asked {
@@ -17,7 +17,7 @@ pub fn helped(help: &str) -> bool {
     asked
 }
 
-/// The value below which `share` of the samples lie (nearest rank).
+/// Returns the nearest-rank quantile of `samples`.
 #[allow(dead_code, reason = "not every benchmark has many samples")]
 pub fn quantile(samples: &[f64], share: f64) -> f64 {
     let mut sorted = samples.to_vec();
@@ -25,12 +25,12 @@ pub fn quantile(samples: &[f64], share: f64) -> f64 {
     sorted[((share * sorted.len() as f64).ceil() as usize).clamp(1, sorted.len()) - 1]
 }
 
-/// Says what the target is and whether it was met.
+/// Formats a target and whether it was met.
 pub fn verdict(target: &str, is_met: impl FnOnce() -> bool) -> String {
     format!("target {target}: {}", if is_met() { "ok" } else { "MISSED" })
 }
 
-/// Resident memory of a process, in MiB.
+/// Returns a process's resident memory, in MiB.
 #[allow(dead_code, reason = "not every benchmark looks at memory")]
 pub fn memory_mib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
@@ -38,7 +38,7 @@ pub fn memory_mib(pid: u32) -> f64 {
     line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() / 1024.0
 }
 
-/// Processor time that a process has used, in seconds.
+/// Returns a process's total CPU time, in seconds.
 #[allow(dead_code, reason = "not every benchmark looks at processor time")]
 pub fn cpu_seconds(pid: u32) -> f64 {
     // Linux reports user and kernel time in hundredths of a second on every architecture.
@@ -47,7 +47,7 @@ pub fn cpu_seconds(pid: u32) -> f64 {
     behind_name.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<f64>().unwrap() / 100.0).sum()
 }
 
-/// One line about the machine. It includes the load, because other work on the machine makes every figure worse.
+/// Describes the host in one line. Includes the load average, because background work degrades every result.
 pub fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();

@@ -1,4 +1,5 @@
-//! `demo`: starts a cluster, sends it image jobs while nodes fail, checks every answer and reports.
+//! The `demo` binary: starts a cluster, sends it image jobs while injecting failures, verifies every response and
+//! prints a report.
 
 fn main() -> std::process::ExitCode {
     image_cloud_demo::run::main()

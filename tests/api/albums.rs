@@ -1,4 +1,5 @@
-//! The promise: whoever may see an album may see each picture in it, also those that are added later, until the owner takes that back.
+//! An album's recipients can view every image in it, including images added later, until the owner revokes their
+//! access.
 
 use std::fs;
 
@@ -13,7 +14,7 @@ async fn an_album_is_shared_as_a_whole_and_taken_back_as_a_whole() {
     story.done("album Holiday @one.png @two.png --to bob=3 --preview --user alice").await;
     let made = story.done("album Holiday --link Grandma=2 --user alice").await;
     assert!(made.contains("Grandma, 2 views"), "{made}");
-    // Who comes later gets what is there, and whoever is there gets what comes later.
+    // New recipients get the existing images, and existing recipients get new images.
     story.done("album holiday --to carol=1 --user alice").await;
     let said = story.done("album Holiday @three.png --user alice").await;
     assert!(said.contains("the link for Grandma has 1 more picture"), "{said}");
@@ -27,11 +28,11 @@ async fn an_album_is_shared_as_a_whole_and_taken_back_as_a_whole() {
     story.done("view @bob/locked_three.png --user bob -o @seen.png").await;
     assert!(story.read("seen.png") == story.read("three.png"));
 
-    // What is in the album already is not shared again: that would give bob his view back.
+    // Re-adding an image does not share it again, which would restore Bob's spent view.
     story.done("album Holiday @one.png @three.png --user alice").await;
     let rights = story.done("rights @bob --user bob -o json").await;
     assert_eq!(rights.matches("\"left\":2").count(), 1, "{rights}");
-    // A mistyped name changes nothing.
+    // A mistyped name has no effect.
     let said = story.ends(3, "album Holiday --to erin=1 --user alice").await;
     assert!(said.contains("no user erin"), "{said}");
     let said = story.ends(2, "album Holiday --to alice=1 --user alice").await;

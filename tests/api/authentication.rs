@@ -1,4 +1,4 @@
-//! Who is let in and who is refused, with real processes: strangers, other clusters, old certificates, and callers without the token.
+//! Authentication tests with real processes: non-members, other clusters, expired certificates and missing tokens.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -23,7 +23,7 @@ use testkit::{TestCluster, picture, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A simulated failure that lasts longer than any test waits for an answer.
+/// Request body for a simulated failure that outlasts every test timeout.
 const FAILURE: &str = "{\"duration_ms\":60000}";
 
 fn client(arguments: &[&str]) -> Output {
@@ -38,7 +38,7 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// Runs `cloud-node init` for the nodes of a configuration. Returns the directory of the bundles.
+/// Runs `cloud-node init` for the configured nodes and returns the bundle directory.
 fn init(cluster: &TestCluster, name: &str) -> PathBuf {
     let (out, config) = (cluster.directory().join(name), cluster.directory().join("cluster.toml"));
     let made = cloud_node(&["init", "--out", text(&out), "--config", text(&config)]);
@@ -46,7 +46,7 @@ fn init(cluster: &TestCluster, name: &str) -> PathBuf {
     out
 }
 
-/// The credentials of node 2, with a certificate by this authority. The real node 2 does not run.
+/// Returns TLS credentials for node 2, signed by the given CA. The real node 2 is not running.
 fn node_2(authority: &Authority, valid: Validity) -> NodeTls {
     let issued = authority.issue(NodeId(2), &[], valid).unwrap();
     let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
@@ -54,7 +54,7 @@ fn node_2(authority: &Authority, valid: Validity) -> NodeTls {
     NodeTls::new(&credentials.unwrap()).unwrap()
 }
 
-/// The position of the caller's log, which is empty.
+/// Returns the term and position of an empty log, for the handshake.
 fn empty_log() -> std::future::Ready<(Term, LogPosition)> {
     std::future::ready(Default::default())
 }
@@ -78,7 +78,7 @@ async fn log_says(cluster: &TestCluster, id: u16, words: &str) {
     wait_for(&format!("node {id} logs {words:?}"), async || cluster.log(id).contains(words).then_some(())).await;
 }
 
-/// Returns all directories below this one, and itself.
+/// Lists `directory` and all its subdirectories, recursively.
 fn directories(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let below = entries.filter(|path| path.is_dir()).flat_map(|path| directories(&path));
@@ -95,7 +95,8 @@ async fn what_a_node_stores_is_for_its_owner_alone() {
     }
 }
 
-/// A directory that belongs to another user, or is on a disk without file modes, cannot be closed to others. The node starts, and says so.
+/// A node cannot restrict a directory that is owned by another user or is on a file system without permissions. It logs
+/// a warning and starts anyway.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_others_can_read_is_named_at_the_start() {
     const NOBODY: u32 = 65534;
@@ -121,7 +122,7 @@ async fn a_directory_that_others_can_read_is_named_at_the_start() {
     log_says(&cluster, 1, &format!("chmod 700 {}", node.display())).await;
 }
 
-/// Each caller that is no member is refused, with its own line in the log. The node goes on.
+/// Each kind of non-member is rejected with a distinct log message, and the node keeps running.
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_who_are_no_members_are_refused_each_with_its_own_line() {
     let mut cluster = TestCluster::configure(3, "");
@@ -129,25 +130,25 @@ async fn callers_who_are_no_members_are_refused_each_with_its_own_line() {
     log_says(&cluster, 1, "http://127.0.0.1").await;
     let now = unix_millis() / 1000;
 
-    // Plain HTTP at the port for nodes.
+    // Plain HTTP on the peer port.
     let mut plain = TcpStream::connect(cluster.peer_address(1)).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let _ = plain.read_to_end(&mut Vec::new()).await;
     log_says(&cluster, 1, "it does not speak TLS (its first bytes are \"GET \")").await;
 
-    // A node of another cluster notices by itself that it has the wrong address.
+    // A node of another cluster detects the mismatch on its own side.
     let other = Authority::fresh(Validity::of_authority(now)).unwrap();
     let error = call(&node_2(&other, Validity::of_node(now)), &cluster).await;
     assert!(error.contains("a node of another cluster") && error.contains(other.cluster()), "{error}");
     log_says(&cluster, 1, "it refuses this node's certificate").await;
 
-    // The secrets are those of this cluster, but the certificate has expired.
+    // An expired certificate from this cluster's CA.
     let own = Authority::open(&cluster.directory().join("data/cluster")).unwrap();
     let error = call(&node_2(&own, Validity { from_s: now - 2000, until_s: now - 1000 }), &cluster).await;
     assert!(error.contains("refuses this node's certificate (CertificateExpired)"), "{error}");
     log_says(&cluster, 1, "its certificate has expired").await;
 
-    // A member that uses another member's name.
+    // A member that impersonates another member.
     let member = MemberId { node: NodeId(3), incarnation: Incarnation(1) };
     let tls = node_2(&own, Validity::of_node(now));
     let address = cluster.peer_address(1);
@@ -163,7 +164,7 @@ async fn callers_who_are_no_members_are_refused_each_with_its_own_line() {
     let error = dialled.expect_err("it is refused").to_string();
     assert!(error.contains("node 3 showed the certificate of node 2"), "{error}");
 
-    // Under its own name the member is let in.
+    // The same member is accepted under its own ID.
     let member = MemberId { node: NodeId(2), incarnation: Incarnation(1) };
     dial(
         &tls,
@@ -177,14 +178,14 @@ async fn callers_who_are_no_members_are_refused_each_with_its_own_line() {
     .unwrap();
 }
 
-/// Two clusters whose configurations have each other's addresses report that, and do not accept each other's messages.
+/// Two clusters configured with each other's addresses log the mismatch and reject each other's messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_two_clusters_do_not_mix() {
     let mut one = TestCluster::configure(2, "");
     let two = one.directory().join("other");
     one.spawn(1);
     log_says(&one, 1, "http://127.0.0.1").await;
-    // The configuration is the same, but with another data directory the node has other secrets.
+    // Same configuration, but a different data directory gives the node different secrets.
     one.spawn_with(2, &["--data", text(&two)]);
     log_says(&one, 2, "no heartbeat connection to node 1").await;
     log_says(&one, 2, "it is a node of another cluster").await;
@@ -192,7 +193,7 @@ async fn nodes_of_two_clusters_do_not_mix() {
     assert!(one.status_of(1).await.peers.iter().all(|peer| peer.last_seen_ms.is_none()));
 }
 
-/// The bundle of another node is noticed at the start, and the message names the file.
+/// Starting with another node's bundle fails, and the error names the file.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_does_not_start_with_the_bundle_of_another() {
     let cluster = TestCluster::configure(3, "");
@@ -209,13 +210,14 @@ async fn a_node_does_not_start_with_the_bundle_of_another() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(said.contains("chmod 600") && said.contains("node-1.key"), "{said}");
 
-    // A second `init` would replace the cluster's secrets by those of a new one.
+    // A second `init` fails, because it would overwrite the cluster's secrets.
     let again = cloud_node(&["init", "--out", text(&out), "--config", text(&config)]);
     assert_eq!(again.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&again.stderr).contains("--renew"));
 }
 
-/// On loopback only administrative calls need the token. Tries a missing, a wrong and the right one, and several spellings of the path.
+/// On loopback, only admin routes require the token. Covers missing, wrong and valid tokens, and several encodings of
+/// the path.
 #[tokio::test(flavor = "multi_thread")]
 async fn on_loopback_administrative_calls_need_the_token() {
     let cluster = TestCluster::single("").await;
@@ -242,12 +244,12 @@ async fn on_loopback_administrative_calls_need_the_token() {
         let status = fail(path).send().await.unwrap().status().as_u16();
         assert!([401, 404].contains(&status), "{path}: {status}");
     }
-    // None of these calls has made the node fail.
+    // None of these requests triggered the simulated failure.
     cluster.status_of(1).await;
-    // Other calls need no token.
+    // Other routes do not require a token.
     assert!(cluster.post(1, route::SEAL, picture(1)).await.unwrap().status().is_success());
 
-    // The program finds the token by itself, or reads the file that is named.
+    // The client discovers the token file, or reads the one given on the command line.
     let config = cluster.directory().join("cluster.toml");
     let with = |more: &[&str]| client(&[&["fail", "1", "--for", "200ms"], more].concat());
     let found = with(&["--config", text(&config)]);
@@ -265,8 +267,8 @@ async fn on_loopback_administrative_calls_need_the_token() {
     assert!(right.status.success(), "{}", String::from_utf8_lossy(&right.stderr));
 }
 
-/// Plays several machines on one, with bundles. The nodes listen on all interfaces and speak TLS to clients, and every call needs the
-/// token.
+/// Simulates a multi-host deployment with bundles: nodes listen on all interfaces, serve clients over TLS and require
+/// the token for every request.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_bundles_nodes_serve_all_addresses_with_tls_and_demand_the_token() {
     let mut cluster = TestCluster::configure(3, "");
@@ -295,7 +297,7 @@ async fn with_bundles_nodes_serve_all_addresses_with_tls_and_demand_the_token() 
     let failed = with(&[&["fail", "2", "--for", "200ms"], &named[..]].concat());
     assert!(failed.status.success(), "{}", String::from_utf8_lossy(&failed.stderr));
 
-    // Calls without the authority's certificate, with another one, and without the token.
+    // Connect without a CA certificate, with the wrong one, and without the token.
     let home = cluster.directory();
     let elsewhere = home.join("elsewhere.toml");
     fs::write(&elsewhere, format!("data = {:?}\n", home.join("nothing"))).unwrap();
@@ -312,7 +314,7 @@ async fn with_bundles_nodes_serve_all_addresses_with_tls_and_demand_the_token() 
     let output = with(&[&["fail", "2", "--for", "1s"], &nowhere[..], &["--ca", text(&copy)]].concat());
     assert_eq!(output.status.code(), Some(5), "{}", String::from_utf8_lossy(&output.stderr));
 
-    // Only health checks pass without the token, and nothing passes without TLS.
+    // Only health checks are allowed without the token, and TLS is always required.
     let authority = reqwest::Certificate::from_der(&read_certificates(&ca).unwrap()[0]).unwrap();
     let http = reqwest::Client::builder().tls_certs_only([authority]).build().unwrap();
     let ask = async |path: &str| http.get(format!("https://{}{path}", cluster.http_address(1))).send().await.unwrap();
@@ -323,7 +325,7 @@ async fn with_bundles_nodes_serve_all_addresses_with_tls_and_demand_the_token() 
     }
     assert!(reqwest::get(cluster.url(1) + route::LIVEZ).await.is_err(), "HTTP in clear was answered");
 
-    // A health check on a node's machine only has the node's bundle.
+    // A health check on the node's host needs only that node's bundle.
     let (bundle, served) = (out.join("node-1"), home.join("served.toml"));
     let configuration = fs::read_to_string(home.join("cluster.toml")).unwrap();
     fs::write(&served, configuration + "[http]\ntls = \"always\"\n").unwrap();
@@ -331,7 +333,8 @@ async fn with_bundles_nodes_serve_all_addresses_with_tls_and_demand_the_token() 
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 
-/// HTTP without TLS, for a proxy on the same machine. The node warns, and every call needs the token, although it listens on loopback.
+/// With plain HTTP (for a local reverse proxy), the node logs a warning and requires the token for every request, even
+/// on loopback.
 #[tokio::test(flavor = "multi_thread")]
 async fn insecure_http_warns_and_demands_the_token_for_every_call() {
     let mut cluster = TestCluster::configure(1, "[http]\nhosts = [\"cloud.example\"]\n");
@@ -353,8 +356,8 @@ async fn insecure_http_warns_and_demands_the_token_for_every_call() {
     assert_eq!(ask("evil.example", Some(&token)).await, 403);
 }
 
-/// Where every call needs the token, new users need an invitation. Then their signatures replace the token, but not for administrative
-/// calls.
+/// When every request requires the token, new users need an invitation. After that, their signatures replace the token,
+/// except on admin routes.
 #[tokio::test(flavor = "multi_thread")]
 async fn where_every_call_needs_a_token_users_are_invited_and_then_sign() {
     let mut cluster = TestCluster::configure(1, "");
@@ -399,13 +402,13 @@ async fn where_every_call_needs_a_token_users_are_invited_and_then_sign() {
     assert!(matches!(refused.code, ProblemCode::Unauthorized | ProblemCode::Forbidden), "{refused:?}");
 }
 
-/// Bounded time: a caller that begins TLS and does not go on, or sends nothing, is disconnected at the deadline for the greeting.
+/// A peer that stalls during the TLS handshake, or sends nothing, is disconnected when the handshake timeout expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_deadline_of_the_greeting_covers_tls() {
     let mut cluster = TestCluster::configure(1, "");
     cluster.spawn(1);
     log_says(&cluster, 1, "http://127.0.0.1").await;
-    // The first bytes of a ClientHello of 512 bytes.
+    // The first bytes of a 512-byte ClientHello.
     let mut begun = TcpStream::connect(cluster.peer_address(1)).await.unwrap();
     begun.write_all(&[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc]).await.unwrap();
     let closed = tokio::time::timeout(Duration::from_secs(10), begun.read(&mut [0; 16])).await.expect("it is closed");
@@ -414,7 +417,7 @@ async fn the_deadline_of_the_greeting_covers_tls() {
     cluster.status_of(1).await;
 }
 
-/// If another program listens at a node's address, the node that connects to it says so.
+/// If an unrelated service listens on a peer's address, the connecting node logs that.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_program_at_a_nodes_address_is_named() {
     let mut cluster = TestCluster::configure(2, "");

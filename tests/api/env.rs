@@ -1,4 +1,4 @@
-//! Nodes that are configured by `NODE_ID` and the variables that go with it, and `cloud-node config`.
+//! Tests for configuring nodes through `NODE_ID` and related environment variables, and for `cloud-node config`.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use serde_json::{Value, json};
 use testkit::TestCluster;
 
-/// Returns a `cloud-node` command in the directory of the cluster, with these variables.
+/// Builds a `cloud-node` command that runs in the cluster's directory with the given environment variables.
 fn cloud_node(cluster: &TestCluster, variables: &[(&str, &str)], arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
     command.current_dir(cluster.directory()).args(arguments.split_whitespace());
@@ -14,13 +14,13 @@ fn cloud_node(cluster: &TestCluster, variables: &[(&str, &str)], arguments: &str
     command
 }
 
-/// Runs the command. Returns exit code, stdout and stderr.
+/// Runs the command and returns its exit code, stdout and stderr.
 fn output(command: &mut Command) -> (i32, String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();
     (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
-/// The promise: three nodes form a cluster without a configuration file. `cloud-node config` prints a configuration of that cluster.
+/// Three nodes form a cluster without a configuration file, and `cloud-node config` prints an equivalent one.
 #[tokio::test(flavor = "multi_thread")]
 async fn variables_alone_make_a_cluster() {
     let mut cluster = TestCluster::without_file(3);
@@ -38,7 +38,7 @@ async fn variables_alone_make_a_cluster() {
     fs::write(cluster.directory().join("cluster.toml"), shown).unwrap();
     cluster.done("set color blue").await;
 
-    // Start the same node with the configuration that was printed.
+    // Restart a node with the printed configuration.
     cluster.stop(2).await;
     cluster.spawn_as(2, &mut cloud_node(&cluster, &[], "2 --config cluster.toml"));
     cluster.settled().await;
@@ -46,7 +46,7 @@ async fn variables_alone_make_a_cluster() {
     assert_eq!(cluster.log(3).matches("HEARTBEAT_MS=120").count(), 1, "each variable is logged once");
 }
 
-/// The promise: the variables count only where they are meant to. A variable that a flag overrides is named.
+/// Environment variables apply only where intended, and a variable overridden by a flag is reported.
 #[test]
 fn a_node_number_and_flags_win_over_variables() {
     let cluster = TestCluster::without_file(3);

@@ -1,4 +1,4 @@
-//! `GET /api/v1/events` serves every released client.
+//! `GET /api/v1/events` stays compatible with every released client.
 
 use image_cloud_base::config::secrets::{cluster_of_authority, read_certificates};
 use image_cloud_base::protocol::job::route;

@@ -1,4 +1,4 @@
-//! What any program can rely on that speaks standard HTTP: `curl`, Python's `requests`, browsers.
+//! HTTP conformance tests for standard clients such as `curl`, Python's `requests` and browsers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// An answer as it was sent over the wire.
+/// An HTTP response as received on the wire.
 #[derive(Debug)]
 struct Answer {
     status: String,
@@ -19,8 +19,8 @@ struct Answer {
     body: String,
 }
 
-/// Sends a request as the oldest clients do, with the first line alone. Reads the answer until it has the words `until`, or else until the
-/// node closes the connection.
+/// Sends an HTTP/1.0 request without headers. Reads until the response contains `until` or the node closes the
+/// connection.
 async fn ask_in_http_1_0(cluster: &TestCluster, line: &str, until: Option<&str>) -> Answer {
     let mut stream = TcpStream::connect(cluster.http_address(1)).await.unwrap();
     stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
@@ -45,14 +45,14 @@ async fn json_of(response: reqwest::Response) -> Value {
     serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
 }
 
-/// Sets a key, and returns the revision of this write.
+/// Sets a key and returns the revision of the write.
 async fn put(cluster: &TestCluster, key: &str) -> u64 {
     let request = reqwest::Client::new().put(format!("{}{}/{key}", cluster.url(1), kv::KV)).body("blue");
     json_of(request.send().await.unwrap()).await["revision"].as_u64().unwrap()
 }
 
-/// The promise, for every path: HEAD returns the same head as GET, without the body, and ends even where GET is a stream. A request with a
-/// wrong method gets the list of the right ones.
+/// On every path, HEAD returns the same headers as GET without a body, and terminates even if GET streams. An
+/// unsupported method returns 405 with an `Allow` header.
 #[tokio::test(flavor = "multi_thread")]
 async fn head_works_wherever_get_does_and_a_wrong_method_is_told_the_right_ones() {
     let cluster = TestCluster::single("").await;
@@ -82,7 +82,8 @@ async fn head_works_wherever_get_does_and_a_wrong_method_is_told_the_right_ones(
     }
 }
 
-/// The promise: a browser's `EventSource` connects again with the last id that it saw. It misses no event, or is told that it has.
+/// A browser's `EventSource` reconnects with the last event ID it received. It either misses no events or gets an
+/// error.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
     let cluster = TestCluster::single("").await;
@@ -108,7 +109,7 @@ async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
     let detail = json_of(refused).await["detail"].to_string();
     assert!(detail.contains("last-event-id") && detail.contains("yesterday"), "{detail}");
 
-    // More changes than a node keeps.
+    // Write more changes than a node retains.
     let operations: Vec<Value> =
         (0..256).map(|key| json!({"op": "put", "key": key.to_string(), "value": ""})).collect();
     let batch = json!({"operations": operations}).to_string();
@@ -121,7 +122,7 @@ async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
     assert_eq!(json_of(by_header).await, json_of(by_query).await);
 }
 
-/// The promise: a write that is repeated with its id in another form is not done again.
+/// A write retried with a different encoding of the same request ID is deduplicated.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_id_is_the_same_in_each_form() {
     let cluster = TestCluster::single("").await;
@@ -139,7 +140,8 @@ async fn a_request_id_is_the_same_in_each_form() {
     }
 }
 
-/// The promise: a client that has the document does not get it again, in whatever form it or a cache on the way sends the tag.
+/// A client that has cached the document gets 304 for any valid form of `If-None-Match`, including those sent by
+/// intermediate caches.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_known_document_is_not_sent_again() {
     let cluster = TestCluster::single("").await;
@@ -159,8 +161,8 @@ async fn a_known_document_is_not_sent_again() {
     }
 }
 
-/// The promise: load balancers and scripts that speak HTTP/1.0 are answered, without a `Host` header and without chunks. JSON is accepted
-/// with the content type of `curl -d`, which is that of a form.
+/// HTTP/1.0 clients such as load balancers and scripts work without a `Host` header or chunked encoding. JSON is
+/// accepted with the form content type that `curl -d` sends.
 #[tokio::test(flavor = "multi_thread")]
 async fn simple_clients_are_understood() {
     let cluster = TestCluster::single("").await;
@@ -178,7 +180,7 @@ async fn simple_clients_are_understood() {
     assert_eq!(request.send().await.unwrap().status().as_u16(), 202);
 }
 
-/// A form on a foreign page can send JSON as plain text, without a preflight request. `null` is the origin of a sandboxed page.
+/// A cross-origin form can post JSON as plain text without a preflight request. Sandboxed pages send the origin `null`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_form_on_a_foreign_page_changes_nothing() {
     let cluster = TestCluster::single("").await;
@@ -197,7 +199,7 @@ async fn a_form_on_a_foreign_page_changes_nothing() {
     assert_eq!(write(&cluster.url(1)).await, 200, "its own pages may");
 }
 
-/// With `*` in its conditions, a write does not overwrite a key, or does not create one, as the standard says.
+/// `If-None-Match: *` prevents overwriting a key and `If-Match: *` prevents creating one, per the HTTP standard.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_heeds_the_conditions_in_its_head() {
     let cluster = TestCluster::single("").await;

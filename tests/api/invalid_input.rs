@@ -1,4 +1,4 @@
-//! Bad input is refused with a message of its own and a documented exit code. It causes no panic and loses nothing.
+//! Invalid input is rejected with a specific message and a documented exit code, without panics or data loss.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -14,7 +14,7 @@ fn cloud_node(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_cloud-node")).args(arguments).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Checks that the program ended with this code and without a panic, and that its message has each of these words.
+/// Asserts that the process exited with `code`, did not panic, and printed each of `words` to stderr.
 fn check(output: &Output, code: i32, words: &[&str]) {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{text}");
@@ -59,14 +59,14 @@ fn an_unknown_key_and_a_missing_file_are_usage_errors() {
     check(&cloud_node(&["1", "--config", "no/such/file.toml"]), 2, &["no/such/file.toml"]);
 }
 
-/// A machine with a node's bundle, as docs/security.md describes it. The node uses the configuration beside the bundle, and warns if there
+/// With the bundle layout from docs/security.md, the node loads the configuration next to its bundle and warns if there
 /// is none.
 #[test]
 fn the_configuration_beside_a_bundle_is_found() {
     let home = tempfile::tempdir().unwrap();
     let start = || {
         let mut node = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
-        // The node stops at this invalid number.
+        // The invalid worker count makes the node exit early.
         node.args(["1", "--secrets", "node-1", "--workers", "99999"]).current_dir(home.path());
         node.env_remove("CLOUD_CONFIG").env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
     };
@@ -85,7 +85,7 @@ fn secrets_that_others_can_read_are_refused() {
     check(&cloud_node(&["1", "--config", config.to_str().unwrap()]), 1, &["data/cluster", "chmod 700"]);
 }
 
-/// `reset` says what it would delete. It deletes nothing without `--yes`, and nothing of a running node.
+/// `reset` lists the files it would delete. It requires `--yes` and fails if the node is running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_must_be_meant_and_spares_a_running_node() {
     let mut cluster = TestCluster::single("").await;
@@ -146,7 +146,8 @@ async fn bad_images_and_requests_are_problems_with_a_code() {
     cluster.status_of(1).await;
 }
 
-/// Whatever `limits.megapixels` allows can be labelled: a picture that needs more than `limits.decode_memory_mib` is decoded alone.
+/// Any image within `limits.megapixels` can be labeled: one that needs more than `limits.decode_memory_mib` is decoded
+/// exclusively.
 #[tokio::test(flavor = "multi_thread")]
 async fn pictures_over_the_decoding_memory_are_labelled_one_after_another() {
     let cluster = TestCluster::single("[limits]\ndecode_memory_mib = 1\n").await;
@@ -157,8 +158,8 @@ async fn pictures_over_the_decoding_memory_are_labelled_one_after_another() {
     }
 }
 
-/// An `Upgrade` header turns off the server's own check of the body's length. So the node must enforce the length for which it has reserved
-/// memory.
+/// An `Upgrade` header disables the HTTP server's body length check, so the node itself must enforce the length it
+/// reserved memory for.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upload_past_its_content_length_is_refused_at_once() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -181,7 +182,7 @@ async fn an_upload_past_its_content_length_is_refused_at_once() {
     }
 }
 
-/// The promise: a caller who is told that the node is busy can repeat the request on the same connection, for a picture of up to 64 KiB.
+/// After a busy response to an image of up to 64 KiB, the client can retry on the same connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_small_image_costs_no_connection() {
     use tokio::io::AsyncWriteExt;
@@ -191,7 +192,7 @@ async fn a_refused_small_image_costs_no_connection() {
     let mut held = tokio::net::TcpStream::connect(address).await.unwrap();
     let head = format!("POST {} HTTP/1.1\r\nHost: {address}\r\nContent-Length: 10\r\n\r\n", route::SEAL);
     held.write_all(head.as_bytes()).await.unwrap();
-    // Look at the status for this. A picture that is sent to find out could arrive first, and take the place itself.
+    // Poll the status instead of probing with an image, which could arrive first and take the slot itself.
     let taken = async || cluster.status(1).await.filter(|status| status.queued == 1);
     testkit::wait_for("the only place is taken", taken).await;
     let refused = cluster.post(1, route::SEAL, picture(1)).await.unwrap();
@@ -222,7 +223,7 @@ async fn a_request_id_used_for_another_request_is_refused() {
     }
 }
 
-/// Invariant 9: the node draws a new nonce for every wrap, whatever the client sends.
+/// Invariant 9: the node generates a fresh nonce for every wrap, regardless of client input.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_seal_has_a_nonce_of_its_own() {
     let cluster = TestCluster::single("").await;
@@ -236,7 +237,7 @@ async fn every_seal_has_a_nonce_of_its_own() {
     assert_eq!(cluster.post(1, &chosen, picture(1)).await.unwrap().status().as_u16(), 400);
 }
 
-/// Sends `head`, and then one byte every 100 ms. Returns what the node sends until it closes the connection.
+/// Sends `head`, then one byte every 100 ms. Returns everything received until the node closes the connection.
 async fn drip(address: SocketAddr, head: String) -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -248,15 +249,15 @@ async fn drip(address: SocketAddr, head: String) -> String {
         }
     });
     let mut answer = Vec::new();
-    // The connection may end with a reset, because the node does not wait for the rest.
+    // The connection may be reset, because the node does not read the rest of the request.
     let read = tokio::time::timeout(testkit::DEADLINE, reader.read_to_end(&mut answer)).await;
     dripping.abort();
     assert!(read.is_ok(), "after {:?} the node still waits for {head:?}", testkit::DEADLINE);
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// Bounded time: the node gives up a request whose head or body arrives too slowly, and names the reason for the body. It closes silent
-/// connections.
+/// The node times out requests whose headers or body arrive too slowly, with an explanation in the case of the body. It
+/// also closes idle connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_heads_and_bodies_are_given_up() {
     let cluster = TestCluster::single("[http]\nupload_s = 0.5\n").await;
@@ -285,7 +286,7 @@ async fn slow_heads_and_bodies_are_given_up() {
     cluster.status_of(1).await;
 }
 
-/// The HTTP library can only keep header names of up to 65,535 letters.
+/// The HTTP library supports header names of at most 65,535 bytes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_header_with_a_longer_name_than_any_costs_its_connection_only() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -297,7 +298,7 @@ async fn a_header_with_a_longer_name_than_any_costs_its_connection_only() {
     let head = format!("GET /livez HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{name}: 1\r\n\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    // The connection may end with a reset.
+    // The connection may be reset.
     let read = tokio::time::timeout(testkit::DEADLINE, stream.read_to_end(&mut answer)).await;
     assert!(read.is_ok(), "the node neither answers nor closes the connection");
     let answer = String::from_utf8_lossy(&answer);
@@ -306,8 +307,8 @@ async fn a_header_with_a_longer_name_than_any_costs_its_connection_only() {
     assert!(!cluster.log(1).contains("panicked"), "{}", cluster.log(1));
 }
 
-/// Bounded time: after an answer, neither a slow head of the next request nor the rest of a refused body keeps the connection open for
-/// ever.
+/// After a response, neither slow headers of the next request nor the remainder of a rejected body can hold the
+/// connection open indefinitely.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_connection_ends_whatever_drips_on_it() {
     let cluster = TestCluster::single("[http]\nconnection_s = 1\n").await;
@@ -323,7 +324,8 @@ async fn an_old_connection_ends_whatever_drips_on_it() {
     assert!(body.starts_with("HTTP/1.1 404"), "{body}");
 }
 
-/// When a connection in use reaches its age limit, the last answer on it says so. No request is lost.
+/// When an active connection reaches its maximum age, its last response carries `Connection: close`, so no request is
+/// lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_answer_on_an_old_connection_says_so() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -345,7 +347,7 @@ async fn the_last_answer_on_an_old_connection_says_so() {
     assert!(answers > 1, "it was not old yet");
 }
 
-/// Bounded connections: many more silent connections than there are places only delay a caller with a request.
+/// Idle connections far in excess of the connection limit delay a real request but do not block it.
 #[tokio::test(flavor = "multi_thread")]
 async fn too_many_idle_connections_keep_nobody_out() {
     let cluster = TestCluster::single("[http]\nconnections = 16\n").await;
@@ -359,7 +361,7 @@ async fn too_many_idle_connections_keep_nobody_out() {
     assert!(reqwest::Client::new().put(key).body("x").send().await.unwrap().status().is_success());
 }
 
-/// A cluster may have one node, or an even number. At its start it says how many losses it survives.
+/// A cluster may have one node or an even number of nodes. At startup it logs how many node failures it tolerates.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_one_or_two_is_told_what_it_survives() {
     for (nodes, words) in [(1, "survives no loss"), (2, "2 voters survive no loss")] {

@@ -1,4 +1,4 @@
-//! `client join` explains why an invitation does not work.
+//! `client join` explains why an invitation is rejected.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ use testkit::{TestCluster, wait_for};
 const CLOUD_NODE: &str = env!("CARGO_BIN_EXE_cloud-node");
 const CLIENT: &str = env!("CARGO_BIN_EXE_client");
 
-/// Each invitation that does not work says why, and leaves no user and no keys behind.
+/// Each invalid invitation produces a specific error and leaves no user or keys behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invitation_that_does_not_work_says_what_to_do() {
     let cluster = TestCluster::configure(1, "");
@@ -21,7 +21,7 @@ async fn an_invitation_that_does_not_work_says_what_to_do() {
     let admin = directory(&cluster.directory(), "admin");
     let on_server =
         |program: &str, arguments: &str| told(Command::new(program), &admin, &format!("{arguments} {config}"), "");
-    // Another loopback address stands for the one in the home network.
+    // A second loopback address simulates the LAN address.
     on_server(CLOUD_NODE, "up --home=127.0.0.2 --detach").done();
     let invite =
         |arguments: &str| -> String { on_server(CLIENT, &format!("invite {arguments}")).done().trim().to_owned() };
@@ -48,7 +48,7 @@ async fn an_invitation_that_does_not_work_says_what_to_do() {
     join(&InvitationLine { name: "mallory".to_owned(), ..line.clone() }.to_string()).refused(5, "mallory");
     assert!(!on_server(CLIENT, "users").done().contains("mallory"));
 
-    // A file that others can read is refused, as for all secrets.
+    // As with all secrets, a file readable by other users is rejected.
     let file = bob.join("invitation.txt");
     fs::write(&file, &for_bob).unwrap();
     told(Command::new(CLIENT), &bob, "join invitation.txt", "").refused(5, "chmod 600");
@@ -56,14 +56,15 @@ async fn an_invitation_that_does_not_work_says_what_to_do() {
     let joined = told(Command::new(CLIENT), &bob, "join invitation.txt", "");
     assert!(joined.stderr.contains("client keys export --user bob"), "{}", joined.stderr);
     joined.done();
-    // An interrupted call may not know that it has succeeded.
+    // Joining is idempotent, because an interrupted attempt may already have succeeded.
     join(&for_bob).done();
     let again = directory(&cluster.directory(), "again");
     let elsewhere = |input: &str| told(Command::new(CLIENT), &again, "join", input);
     elsewhere(&for_bob).refused(5, "bob has joined already");
     on_server(CLIENT, "invite Bob").refused(1, "this name is taken");
 
-    // The address alone is enough on a machine that has joined. A copy of the keys brings all that another machine needs.
+    // A machine that has joined needs only the node address. Exported keys include everything that another machine
+    // needs.
     let whoami = format!("whoami --nodes https://127.0.0.2:{}", cluster.http_address(1).port());
     told(Command::new(CLIENT), &again, &whoami, "").refused(2, "--ca");
     let address = whoami.split_once(' ').unwrap().1;

@@ -1,4 +1,5 @@
-//! The cluster's keys change while its nodes run. Old images still open, except those under a retired key, whose refusal names the key.
+//! Online cluster key rotation. Older images can still be unsealed unless their key was retired, in which case the
+//! error names the key.
 
 use std::process::{Command, Output, Stdio};
 
@@ -23,7 +24,7 @@ fn decrypt(cluster: &TestCluster, file: &str) -> (i32, String, String) {
     run(env!("CARGO_BIN_EXE_client"), cluster, &arguments)
 }
 
-/// Seals a picture at a running node and saves it as `name`. Returns the key's id.
+/// Seals an image on a running node, saves it as `name`, and returns the ID of the key used.
 async fn sealed(cluster: &TestCluster, name: &str) -> String {
     let response = cluster.post(1, route::SEAL, picture(1)).await.unwrap();
     assert_eq!(response.status(), 200);
@@ -67,7 +68,7 @@ async fn a_rotated_key_still_opens_and_a_retired_one_is_refused_by_name_while_th
     let lines: Vec<&str> = listed.lines().collect();
     assert!(lines[1].starts_with(&format!("{second}  current")), "{listed}");
     assert!(lines[2].starts_with(&format!("{first}  retired")), "{listed}");
-    // After a restart the node uses the same keys.
+    // The node uses the same keys after a restart.
     cluster.stop(1).await;
     cluster.spawn(1);
     cluster.settled().await;

@@ -1,4 +1,5 @@
-//! The commands and the HTTP API, without faults. Tests start one node unless replication is their subject.
+//! Tests of the CLI and the HTTP API without fault injection. Each test starts a single node unless it covers
+//! replication.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 

@@ -1,4 +1,4 @@
-//! The promise: whoever looks after a cluster sees what is wrong, since when, who did what, and what to do next.
+//! Operability tests: an operator can see what is wrong, when it started, who did what, and how to fix it.
 
 use std::fs;
 
@@ -7,13 +7,13 @@ use image_cloud_base::protocol::status::WarningAbout;
 use rustix::process::Signal;
 use testkit::{Story, TestCluster, wait_for};
 
-/// The answer to a call with this token.
+/// Sends a GET request with the given bearer token and returns the HTTP status.
 async fn status_of_call(cluster: &TestCluster, path: &str, token: &str) -> u16 {
     let request = reqwest::Client::new().get(cluster.url(1) + path).bearer_auth(token);
     request.send().await.unwrap().status().as_u16()
 }
 
-/// With `tls = "never"`, for a proxy on the same machine, every call needs a token also on loopback.
+/// With `tls = "never"` (for a local reverse proxy), every request needs a token, even on loopback.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_for_looking_can_do_nothing_else() {
     let mut cluster = TestCluster::configure(1, "[http]\ntls = \"never\"\n");
@@ -70,7 +70,7 @@ async fn what_happened_is_told_with_its_date_and_by_whom() {
     assert!(expelled.is_some_and(|line| line.starts_with("20")), "{events}");
 }
 
-/// A full ledger warns before, and still opens pictures.
+/// A node warns as its ledger fills up, and images can still be viewed once it is full.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_ledger_warns_and_still_opens_pictures() {
     let story = Story::begin_with(&["alice", "bob"], "[limits]\nledger_mib = 1\n").await;
@@ -93,7 +93,8 @@ async fn a_full_ledger_warns_and_still_opens_pictures() {
     story.done("view @locked.png --user bob -o @seen.png").await;
 }
 
-/// Whoever has lost all keys gets all rights back, and everybody who shares with that name is told.
+/// After a key reset, a user who lost their keys regains all rights, and anyone who shares with them is warned about
+/// the new keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_keys_are_replaced_by_whoever_administers() {
     let story = Story::begin(&["alice", "bob"]).await;
@@ -107,7 +108,7 @@ async fn lost_keys_are_replaced_by_whoever_administers() {
     story.done("register carol").await;
     let said = story.done("encrypt @photo.png --owner carol --to alice=1 -o @hers.png").await;
     assert!(said.contains("alice has new keys since 20"), "{said}");
-    // The old keys are refused.
+    // The old keys are rejected.
     let (code, _, said) = story
         .cluster
         .client(&format!(

@@ -1,4 +1,4 @@
-//! The description of the HTTP interface is right: for every operation in it, running nodes answer as it says.
+//! Contract tests: for every documented operation, responses from running nodes match the OpenAPI document.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -21,14 +21,14 @@ use testkit::{PATIENT, TestCluster, picture, wait_for};
 
 const JSON: &str = "application/json";
 
-/// The document as a node serves it, and the operations that were tried.
+/// The OpenAPI document served by a node, and the operations exercised so far.
 struct Contract {
     http: reqwest::Client,
     document: Value,
     tried: BTreeSet<(String, String)>,
 }
 
-/// An answer that agrees with the document.
+/// A response that has been validated against the document.
 struct Checked {
     headers: HeaderMap,
     body: Vec<u8>,
@@ -48,21 +48,22 @@ impl Contract {
         Contract { http, document, tried: BTreeSet::new() }
     }
 
-    /// Returns where a value violates a schema of the document.
+    /// Validates `value` against a schema from the document and returns the violation, if any.
     fn fault(&self, schema: &Value, value: &Value) -> Option<String> {
         let mut schema = schema.clone();
         schema["components"] = self.document["components"].clone();
         fault(&schema, value)
     }
 
-    /// Sends a request, and checks that its answer has the expected status. The document must have this status for `path`, and the form of
-    /// the body. If the answer is a problem, the document must have its code, too.
+    /// Sends a request and asserts the expected status. The document must list that status for `path`, along with the
+    /// response's content type and, for a problem response, its error code.
     async fn check(&mut self, path: &str, request: reqwest::RequestBuilder, status: u16) -> Checked {
         let request = request.build().unwrap();
         let method = request.method().as_str().to_lowercase();
         let what = format!("{method} {} as {path}, {status}", request.url());
         self.tried.insert((path.to_owned(), method.clone()));
-        // A busy machine may refuse some requests for a moment: writes, and the change of members that needs every voter. Repeat these.
+        // On a loaded machine, writes and membership changes (which need every voter) can fail transiently, so retry on
+        // 409 and 503.
         let response = wait_for(&what, async || {
             let response = self.http.execute(request.try_clone().unwrap()).await.unwrap();
             let found = response.status().as_u16();
@@ -101,7 +102,7 @@ impl Contract {
     }
 }
 
-/// Returns the data of a stream's first event.
+/// Returns the data of the first server-sent event.
 async fn first_event(mut response: reqwest::Response) -> Vec<u8> {
     let mut text = String::new();
     while let Some(piece) = response.chunk().await.unwrap() {
@@ -114,7 +115,8 @@ async fn first_event(mut response: reqwest::Response) -> Vec<u8> {
     panic!("the stream ended after {text:?}");
 }
 
-/// Calls every operation at a running cluster, with good and with bad requests. The document must describe every answer.
+/// Calls every operation on a running cluster with valid and invalid requests, and validates each response against the
+/// document.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_nodes_answer_is_what_the_document_says() {
     let cluster = TestCluster::start(3, &format!("{PATIENT}[limits]\noriginal_mib = 1\n")).await;
@@ -233,7 +235,7 @@ async fn what_nodes_answer_is_what_the_document_says() {
     contract.check(job::RESTART, order(job::RESTART), 202).await;
     contract.check(job::SHUTDOWN, order(job::SHUTDOWN), 202).await;
     wait_for("the node stands by", async || cluster.status(leader).await.filter(|status| status.stands_by)).await;
-    // The document also describes the answers of a node on standby.
+    // Responses from a node in standby must match the document too.
     contract.check(job::STATUS, get(job::STATUS), 200).await;
     contract.check(job::LIVEZ, get(job::LIVEZ), 200).await;
     contract.check(job::READYZ, get(job::READYZ), 503).await;
@@ -246,7 +248,7 @@ async fn what_nodes_answer_is_what_the_document_says() {
     assert_eq!(documented.collect::<BTreeSet<_>>(), contract.tried, "an operation that nobody tried");
 }
 
-/// Calls the routes for which users sign, and those that register users.
+/// Checks the user registration routes and the routes that require a user's signature.
 async fn users_and_rights(cluster: &TestCluster, here: &str, contract: &mut Contract) {
     let (http, token) = (contract.http.clone(), cluster.admin_token());
     let alice = Person::register(cluster, "alice", 1).await;
@@ -343,7 +345,8 @@ async fn users_and_rights(cluster: &TestCluster, here: &str, contract: &mut Cont
     contract.check(sharing::USER, expel("mallory"), 400).await;
 }
 
-/// Requests that no route takes are refused with a problem, too: an unknown path, a wrong method, a body that is too long or broken.
+/// Requests that never reach a handler (unknown path, wrong method, oversized or malformed body) also get a problem
+/// response.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_no_route_takes_is_a_problem_with_a_code() {
     let cluster = TestCluster::single("[limits]\nwaiting_writes = 4\n").await;
@@ -379,7 +382,7 @@ async fn what_no_route_takes_is_a_problem_with_a_code() {
     }
 }
 
-/// The program prints the same document as a node serves, without a running node.
+/// `cloud-node openapi` prints the document that a node serves, and does not need a running node.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_program_prints_what_nodes_serve() {
     let cluster = TestCluster::single("").await;

@@ -1,4 +1,4 @@
-//! The privacy claims of the README and docs/sharing.md hold for the default commands.
+//! Verifies that the default commands meet the privacy guarantees in the README and docs/sharing.md.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -77,8 +77,9 @@ impl Recorder {
         recorder
     }
 
-    /// Whether the node received an image since the last call: a PNG (the original, or the encrypted PNG, which the cluster key opens) or
-    /// a JPEG (a preview, or a share link's smaller copy), raw or in base64.
+    /// Returns whether the node has received an image, raw or base64-encoded, since the last call. Detects PNG (the
+    /// original, or the sealed PNG, which the cluster key can unseal) and JPEG (a preview, or a share link's downscaled
+    /// rendition).
     fn saw_an_image(&self, expected_request: &str) -> bool {
         let received = std::mem::take(&mut *self.received.lock().unwrap());
         let contains = |needle: &[u8]| received.windows(needle.len()).any(|window| window == needle);
@@ -132,12 +133,12 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
     for directory in ["data/kept", "data/node-1/raft/log"] {
         for file in fs::read_dir(story.cluster.directory().join(directory)).unwrap() {
             let path = file.unwrap().path();
-            // Log segments are preallocated, and this test fills only their start.
+            // Log segments are preallocated, and this test writes only to the beginning.
             let content = fs::read(&path).unwrap();
             assert!(!has_image(&content[..content.len().min(1 << 20)]), "{}", path.display());
         }
     }
-    // The cluster key opens an encrypted PNG, including one that `share` wrote.
+    // The cluster key unseals any sealed PNG, including one written by `share`.
     let key = story.cluster.directory().join("data/cluster/cluster.key");
     story.done(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
     assert!(story.read("opened.png") == picture(1));

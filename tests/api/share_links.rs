@@ -1,4 +1,4 @@
-//! The promise: a link opens pictures as often as its owner says, in any browser, and shows them to nobody else.
+//! A share link opens its images in any browser, up to the owner's view quota, and only for holders of the link.
 
 use std::fs;
 
@@ -7,14 +7,14 @@ use image_cloud_base::protocol::problem::ProblemCode;
 use testkit::share_link::{Opened, left};
 use testkit::{Story, picture};
 
-/// No locked file lies beside an original that was only put into links.
+/// Links are managed through the original file, because sharing only by link writes no sealed file next to it.
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_has_a_link_gets_more_views_by_name() {
     let story = Story::begin(&["alice", "bob"]).await;
     let url = story.cluster.client(&story.words("share @photo.png --link Grandma=1 --link Oma --user alice")).await.1;
     let link = Opened::new(&story, url.lines().next().unwrap());
     let header = link.header().await;
-    // Many people may fetch at once: those beyond the first wait, and none is refused.
+    // Concurrent downloads are queued rather than rejected.
     let list = link.look().await.unwrap().list.to_string();
     let fetched = join_all((0..64).map(|_| link.file(&list))).await;
     assert!(fetched.iter().all(|file| *file == fetched[0] && !file.is_empty()));
@@ -32,7 +32,7 @@ async fn whoever_has_a_link_gets_more_views_by_name() {
     story.done("revoke @photo.png Grandma --user alice").await;
     assert_eq!(left(&link.look().await.unwrap()), [0]);
 
-    // Another link to her, so the name alone is not enough.
+    // With a second link for the same recipient, the name is ambiguous.
     story.done("share @photo.png --link Grandma=1 --user alice").await;
     let said = story.ends(2, "grant @photo.png Grandma --views 1 --user alice").await;
     assert!(said.contains("say 1 or 3 instead of the name"), "{said}");
@@ -47,7 +47,7 @@ async fn an_image_removed_from_an_album_stays_removed_from_its_link() {
     fs::write(story.path("a-secret.png"), picture(1)).unwrap();
     fs::write(story.path("b-secret.png"), picture(2)).unwrap();
     fs::write(story.path("photo-secret.png"), &story.original).unwrap();
-    // Alice encrypts one image on her other computer, so this one does not know its original.
+    // Alice seals one image on another machine, so this machine has no record of its original.
     story.done("keys export --user alice -o @alice.toml").await;
     for command in ["keys import @alice.toml", "encrypt @b-secret.png --owner alice -o @locked_b-secret.png"] {
         story.cluster.done(&format!("{}-laptop", story.words(command))).await;

@@ -1,4 +1,5 @@
-//! The promise: the `client` program on real nodes does what README.md and docs/sharing.md say about users and rights.
+//! End-to-end tests of the `client` binary against real nodes, covering users and rights as documented in README.md and
+//! docs/sharing.md.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,14 +19,15 @@ fn journal(story: &Story, name: &str) -> PathBuf {
     cluster.join(name).join("journal").join(image.to_string())
 }
 
-/// The request that spent the picture's first view.
+/// Returns the ID of the request that spent the image's first view.
 async fn first_view(story: &Story) -> RequestId {
     let views = story.done("views @sealed.png --user alice -o json").await;
     let views: serde_json::Value = serde_json::from_str(views.lines().next().unwrap()).unwrap();
     views[0]["id"].as_str().unwrap().parse().unwrap()
 }
 
-/// As if the program had been killed between the answer and the picture: the journal still has the entry of that view.
+/// Recreates the journal entry for `view`, as if the client had been killed after the response but before writing the
+/// image.
 fn interrupt(story: &Story, name: &str, view: RequestId) {
     fs::write(journal(story, name), format!("{{\"id\":\"{view}\",\"action\":\"view\"}}\n")).unwrap();
     fs::set_permissions(journal(story, name), PermissionsExt::from_mode(0o600)).unwrap();
@@ -73,18 +75,18 @@ async fn bob_opens_it_as_often_as_alice_says() {
     story.ends(5, "audit verify @sealed.png --user bob").await;
 }
 
-/// The examples in README.md and docs/sharing.md work as they are written, line by line. Blocks that need several machines are marked
-/// `bash`, not `sh`.
+/// The examples in README.md and docs/sharing.md run verbatim. Blocks that need several machines are tagged `bash`
+/// instead of `sh` and are skipped.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_can_be_typed_as_they_stand() {
     let readme = include_str!("../../README.md").split("\n## Share a picture\n").nth(1).unwrap();
     type_as_it_stands(readme.split("\n## Limits\n").next().unwrap()).await;
-    // The examples after this heading name the file of the cluster's key, which is elsewhere in a test.
+    // The examples after this heading use the cluster key file, which has a different path in tests.
     let page = include_str!("../../docs/sharing.md");
     type_as_it_stands(page.split("\n## Without an owner\n").next().unwrap()).await;
 }
 
-/// Types the examples of a page into a shell, with a new cluster and `photo.jpg` in the current directory.
+/// Runs a page's examples in a shell, with a fresh cluster and `photo.jpg` in the working directory.
 async fn type_as_it_stands(page: &str) {
     let blocks = page.split("```").filter_map(|block| block.strip_prefix("sh\n"));
     let may_end_with = |line: &str| match line.split_once("exit code ") {
@@ -115,7 +117,8 @@ async fn type_as_it_stands(page: &str) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The journal is written before the request is sent. So whatever is lost afterwards, the program repeats the same request.
+/// The journal entry is written before the request is sent, so after any failure the client retries with the same
+/// request ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_view_whose_answer_was_lost_is_not_spent_twice() {
     let story = Story::begin(&["alice", "bob"]).await;
@@ -132,7 +135,7 @@ async fn a_view_whose_answer_was_lost_is_not_spent_twice() {
     assert!(said.contains("0 of 2 views left"), "{said}");
 }
 
-/// A repeated request gets the first answer again, so the key must be refused apart from the ledger's answer.
+/// A retry gets the ledger's cached result, so the key release needs its own revocation check.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_spent_view_opens_nothing_once_the_right_is_taken_back() {
     let story = Story::begin(&["alice", "bob"]).await;
@@ -175,7 +178,7 @@ async fn several_pictures_open_under_their_names() {
     assert_eq!(fs::read_dir(story.path("opened")).unwrap().count(), 4, "nothing is written for a refusal");
     story.ends(2, &format!("view {locked} --user bob -o @one.png")).await;
 
-    // A directory stands for its pictures, and the last word is the user, wherever the flags are.
+    // A directory expands to its images. The last positional argument is the user, regardless of flag order.
     story.done("grant @got/ --views 1 bob --user alice").await;
     fs::write(story.path("other.png"), picture(77)).unwrap();
     let said = story.ends(1, "grant @got/ @other.png bob --views 1 --user alice").await;
@@ -188,7 +191,7 @@ async fn several_pictures_open_under_their_names() {
         assert!(line["file"].as_str().unwrap().ends_with(name) && line["right"]["left"] == 2, "{line}");
     }
 
-    // What was not typed number by number is shown first.
+    // A range, unlike explicit numbers, is listed for confirmation first.
     story.done("request @got/ --user bob").await;
     let shown = story.ends(1, "refuse 1-9 --user alice").await;
     assert!(shown.contains("2     bob asks for 1 view of") && shown.contains("add --yes"), "{shown}");
@@ -197,8 +200,8 @@ async fn several_pictures_open_under_their_names() {
     assert!(said.contains("refused 1 of 2 requests and offers") && said.contains("1: "), "{said}");
 }
 
-/// The program may be killed at any moment between its request and the finished picture. The next call gets the picture with the view that
-/// was already paid for.
+/// If the client is killed at any point between sending the request and writing the image, the next run reuses the view
+/// that was already spent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_is_killed_on_its_way_pays_no_second_view() {
     const VIEWS: u64 = 12;
@@ -213,13 +216,14 @@ async fn a_client_that_is_killed_on_its_way_pays_no_second_view() {
     };
     for number in 0..VIEWS {
         let view = format!("view --input @sealed.png --user bob -o @{number}.png");
-        // The first client is certainly killed on its way, because its view cannot be committed. The others are killed wherever they are.
+        // The first client is guaranteed to be killed mid-request, because its view cannot commit. The others are
+        // killed at arbitrary points.
         if number == 0 {
             followers(Signal::STOP);
         }
         let mut client = story.cluster.client_command(&story.words(&view));
         let mut client = client.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
-        // All takes only a few milliseconds, so poll more often than `wait_for` does.
+        // The whole operation takes a few milliseconds, so poll faster than `wait_for`.
         let deadline = now() + DEADLINE;
         while !journal(&story, "bob").exists() && client.try_wait().unwrap().is_none() {
             assert!(now() < deadline, "view {number} neither asks nor ends");
@@ -233,8 +237,8 @@ async fn a_client_that_is_killed_on_its_way_pays_no_second_view() {
         }
         let (has_entry, has_picture) = (journal(&story, "bob").exists(), story.path(&format!("{number}.png")).exists());
         killed_on_the_way += u64::from(has_entry && !has_picture);
-        // The journal's entry is deleted last. A program that is killed between the picture and this deletion may open the picture once
-        // more with the same view. After the last view no test call does that.
+        // The journal entry is deleted last. If the client is killed after writing the image but before that deletion,
+        // the next run reuses the same view. There is no next run after the last iteration.
         for_nothing += u64::from(has_entry && has_picture && number + 1 < VIEWS);
         if !has_picture {
             story.done(&view).await;
@@ -279,7 +283,7 @@ async fn leased_views_open_without_any_node_and_go_back_where_the_owner_allows_i
     assert!(said.contains("0 of 3 views left"), "{said}");
     story.done("audit verify @sealed.png --user alice").await;
 
-    // Alice can also allow this when she seals a picture, at a node or by herself.
+    // Alice can also allow lease returns at seal time, whether she seals on a node or locally.
     for (where_, to) in [("", "returned-1.png"), ("--local", "returned-2.png")] {
         let seal = format!("encrypt --input @photo.png --owner alice --to bob=1 --leases-returnable {where_} -o @{to}");
         story.done(&seal).await;
@@ -300,7 +304,7 @@ async fn leased_views_open_without_any_node_and_go_back_where_the_owner_allows_i
     story.ends(5, "view --input @sealed.png --user bob --offline -o @d.png").await;
 }
 
-/// An owner can name a picture by the beginning of its id, from the first minute on, even when the file is gone.
+/// An owner can refer to an image by an ID prefix immediately after sealing, even if the file has been deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_picture_is_named_by_its_id_too() {
     let story = Story::begin(&["alice", "bob"]).await;
@@ -332,7 +336,7 @@ async fn new_keys_open_what_was_sealed_before_and_a_name_is_taken_once() {
     let whoami = story.done("whoami --user bob -o json").await;
     assert!(whoami.contains("\"key_is_current\":true"), "{whoami}");
 
-    // The old keys are worthless now.
+    // The old keys are no longer valid.
     let old = story.path("elsewhere");
     story.cluster.done(&format!("keys import {} --keys {}", story.path("old.toml").display(), old.display())).await;
     let view = format!("view --input {} --user bob --keys {}", story.path("sealed.png").display(), old.display());
@@ -358,7 +362,8 @@ async fn new_keys_open_what_was_sealed_before_and_a_name_is_taken_once() {
     }
 }
 
-/// Carol got the file from somebody else. Alice is away when carol asks for views, and later gives fewer than that.
+/// Carol got the file from a third party. She requests views while Alice is offline, and Alice later approves fewer
+/// than requested.
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_has_a_locked_picture_may_ask_its_owner_for_views() {
     let story = Story::begin(&["alice", "carol", "dave"]).await;
@@ -370,7 +375,7 @@ async fn whoever_has_a_locked_picture_may_ask_its_owner_for_views() {
         asked.contains("request 1 waits") && !asked.contains("alice"),
         "a stranger does not learn whose it is: {asked}"
     );
-    // Carol's answer does not reveal that another user has opened the picture before.
+    // Carol's error does not reveal that another user has viewed the image.
     story.done("view --input @sealed.png --user dave -o @dave.png").await;
     assert_eq!(carols_refusal().await, refusal_before_any_view);
     assert_eq!(story.done("request @sealed.png --views 5 --user carol").await, asked);
@@ -384,7 +389,7 @@ async fn whoever_has_a_locked_picture_may_ask_its_owner_for_views() {
     );
     story.ends(3, "approve 1 --user dave").await;
     story.ends(3, "approve 2 --user alice").await;
-    // Without a chosen name, a second picture does not overwrite the first.
+    // With the default output name, a second image does not overwrite the first.
     for name in ["viewable_image.png", "viewable_image-2.png"] {
         let said = story.done("view --input @sealed.png --user alice -o @opened/").await;
         assert!(said.contains(name), "{said}");
@@ -399,7 +404,7 @@ async fn whoever_has_a_locked_picture_may_ask_its_owner_for_views() {
     assert!(answered.contains("you asked alice for 5 views") && answered.contains("approved, 3 views"), "{answered}");
 
     story.done("request @sealed.png --user dave").await;
-    // A mistyped number does not refuse dave's request for good.
+    // Using the wrong command with this number must not permanently reject Dave's request.
     story.ends(5, "withdraw 2 --user alice").await;
     story.ends(5, "refuse 2 --user dave").await;
     story.done("refuse 2 --user alice").await;

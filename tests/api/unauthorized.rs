@@ -1,4 +1,4 @@
-//! Callers without a right are refused, with the reason: for forged, altered, old, moved and invented requests, one by one.
+//! Authorization tests: forged, tampered, stale and replayed requests are rejected with a specific reason.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use image_cloud_image::{
 use testkit::users::{Person, cluster_identity, fresh_id, header_of, rights_request};
 use testkit::{TestCluster, picture};
 
-/// The length of a header's public part, in bytes, and the place of the key id in it.
+/// Length of a header's public part, and the byte range of the key ID within it.
 const PUBLIC_BYTES: usize = 93;
 const KEY_ID: std::ops::Range<usize> = 41..49;
 
@@ -31,7 +31,7 @@ struct World {
 }
 
 impl World {
-    /// Alice has sealed a picture for bob, who may open it twice.
+    /// Starts a node on which Alice has sealed an image and granted Bob two views.
     async fn new() -> World {
         let cluster = TestCluster::single("").await;
         let alice = Person::register(&cluster, "alice", 1).await;
@@ -51,7 +51,7 @@ impl World {
         who.send(&self.url(), &asked).await
     }
 
-    /// How many views bob has left.
+    /// Returns Bob's remaining views.
     async fn left(&self) -> u64 {
         self.bob.look(&self.cluster, &self.header).await.unwrap().right.unwrap().left
     }
@@ -98,7 +98,8 @@ async fn a_signature_is_for_one_request_of_one_time() {
     let World { bob, mallory, .. } = &world;
     let body = rights_request(&world.header, ImageAction::View);
 
-    // A replayed request gets the same answer and spends no other view. The answer is useless to an eavesdropper.
+    // A replayed request returns the cached response without spending another view. An eavesdropper cannot decrypt the
+    // key in it.
     let asked = bob.ask_json(route::RIGHTS, &body, fresh_id());
     let first: RightsAnswer = bob.send(&world.url(), &asked).await.unwrap();
     let again: RightsAnswer = mallory.send(&world.url(), &asked).await.unwrap();
@@ -106,7 +107,8 @@ async fn a_signature_is_for_one_request_of_one_time() {
     assert!(mallory.key_in(&again, asked.id).is_none());
     assert_eq!(world.left().await, 1);
 
-    // The signature is more than two minutes old, or from the future. The request is refused, although it was answered before.
+    // A timestamp more than two minutes in the past or future is rejected, even though the request ID has a cached
+    // response.
     for at in [time::unix_millis() - SIGNED_WITHIN_MS - 1_000, time::unix_millis() + SIGNED_WITHIN_MS + 1_000] {
         let old = bob.ask_at("POST", route::RIGHTS, serde_json::to_vec(&body).unwrap(), asked.id, at);
         refused(bob.send::<RightsAnswer>(&world.url(), &old).await, ProblemCode::SignatureRefused, "clock");
@@ -115,7 +117,7 @@ async fn a_signature_is_for_one_request_of_one_time() {
         refused(bob.send::<RightsAnswer>(&world.url(), &old).await, ProblemCode::SignatureRefused, "clock");
     }
 
-    // The request gets another date, another id, another body, another route or another cluster.
+    // Changing the timestamp, request ID, body, path or cluster invalidates the signature.
     let alter = async |change: &dyn Fn(&mut testkit::users::Asked)| {
         let mut asked = bob.ask_json(route::RIGHTS, &body, fresh_id());
         change(&mut asked);
@@ -165,7 +167,7 @@ async fn a_header_is_believed_whole_or_not_at_all() {
     for header in [&world.header[..world.header.len() - 1], &[&world.header[..], b"x"].concat(), b"", b"IMGCLOUD"] {
         assert!(world.view(&world.bob, header).await.is_err());
     }
-    // The public part of alice's header with the wrap of mallory's, and the other way round.
+    // Combine the public part of Alice's header with Mallory's wrap, and vice versa.
     let hers = world.mallory.seal(&world.url(), &picture(1), "").await.unwrap();
     let hers = header_of(&hers);
     for (public, wrap) in [(&world.header, &hers), (&hers, &world.header)] {
@@ -176,7 +178,7 @@ async fn a_header_is_believed_whole_or_not_at_all() {
     assert!(world.commit().await <= before + 1, "nothing of it came into the log");
 }
 
-/// Without the cluster's key anybody can still make headers without end. None of them leaves anything in the ledger.
+/// Anyone can forge any number of headers without the cluster key, so they must not create ledger state.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minted_header_leaves_nothing_in_the_ledger() {
     let world = World::new().await;
@@ -203,7 +205,7 @@ async fn an_image_of_another_cluster_and_one_without_owner_stay_shut() {
     refused(world.view(&world.bob, &header_of(&unowned)).await, ProblemCode::Denied, "no owner");
 }
 
-/// The key that bob gets opens only the picture for which it was released.
+/// The key released to Bob unseals only the image it was released for.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrap_that_is_moved_to_another_payload_opens_nothing() {
     let world = World::new().await;
@@ -256,7 +258,7 @@ async fn senseless_rights_and_names_are_refused_by_name() {
     assert_eq!(world.bob.send::<UserChanged>(&world.url(), &asked).await.unwrap_err().code, ProblemCode::Conflict);
 }
 
-/// A client that seals a picture itself gets a header with a nonce that the node has drawn. It cannot choose the nonce.
+/// When a client seals locally, the node generates the header's nonce. The client cannot supply one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_seals_by_itself_chooses_no_nonce() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! The promise: the cluster keeps shared pictures, so that their readers get them while the owner is away, and shows them to nobody else.
+//! Blob storage tests: recipients can fetch shared images while the owner is offline, and no one else can read them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,6 @@ use std::time::UNIX_EPOCH;
 use testkit::share_link::{Opened, left};
 use testkit::{Story, TestCluster, picture, wait_for};
 
-/// The kept files in a directory.
 fn kept(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).filter(|path| path.is_file() && path.extension().is_none()).collect()
@@ -34,12 +33,12 @@ async fn bob_gets_the_pictures_while_alice_is_away() {
     story.done("view @bob/locked_hill.png --user bob -o @hill.jpg").await;
     assert!(story.read("hill.jpg") == picture(8));
 
-    // A second copy beside the first is the same picture, and costs nothing.
+    // A duplicate of the same image is skipped and does not spend a view.
     fs::copy(story.path("bob/locked_photo.png"), story.path("bob/copy.png")).unwrap();
     let said = story.done("view @bob/locked_photo.png @bob/copy.png --user bob -o @both/").await;
     assert!(said.contains("passed over") && fs::read_dir(story.path("both")).unwrap().count() == 1, "{said}");
 
-    // A thief has the disk, with the cluster's key on it.
+    // A stolen disk, even with the cluster key on it, does not reveal the images.
     let key = story.cluster.directory().join("data/cluster/cluster.key");
     for file in kept(&directory) {
         let (file, key) = (file.display().to_string(), key.display());
@@ -47,11 +46,11 @@ async fn bob_gets_the_pictures_while_alice_is_away() {
         assert!(code != 0 && !story.path("stolen.png").exists(), "{said}");
     }
 
-    // Sharing again changes nothing.
+    // Sharing is idempotent.
     story.done("share @photo.png --to bob=2 --user alice").await;
     assert_eq!(kept(&directory).len(), 2);
 
-    // Who was not offered it gets nothing, and neither does bob once the offer is over.
+    // Non-recipients cannot fetch the blob, and neither can Bob once the offer is withdrawn.
     let number = |inbox: &str, name: &str| {
         let line = inbox.lines().find(|line| line.contains(name)).unwrap().to_owned();
         line.split_whitespace().next().unwrap().to_owned()
@@ -62,7 +61,7 @@ async fn bob_gets_the_pictures_while_alice_is_away() {
     let said = story.ends(3, &format!("fetch {photo} --user bob -o @again/")).await;
     assert!(said.contains("alice has withdrawn it"), "{said}");
 
-    // The copies are damaged, and alice is away: the message says what to do.
+    // With the blobs corrupted and Alice offline, the error suggests a next step.
     for file in kept(&directory) {
         let mut content = fs::read(&file).unwrap();
         content[100] ^= 1;
@@ -100,7 +99,7 @@ async fn limits_stop_pictures_with_one_sentence() {
     assert!(full.done("inbox --user bob").await.contains("alice is away"));
 }
 
-/// Node 4 has a directory of its own.
+/// Node 4 uses a separate data directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_gets_the_pictures_that_it_lacks() {
     let mut story = Story::on_nodes(3, &["alice", "bob"], "").await;
@@ -114,7 +113,7 @@ async fn a_node_gets_the_pictures_that_it_lacks() {
     fs::remove_file(&file).unwrap();
     story.cluster.spawn_elsewhere(4, &[]);
     wait_for("node 4 has it again", async || file.exists().then_some(())).await;
-    // Node 4 also fetches a rotated cluster key that nobody copied to it.
+    // Node 4 also fetches a rotated cluster key automatically.
     let mut rotate = Command::new(&story.cluster.program);
     let rotated = rotate.args(["key", "rotate", "--config", "cluster.toml"]).current_dir(story.cluster.directory());
     assert!(rotated.output().unwrap().status.success());
@@ -125,12 +124,12 @@ async fn a_node_gets_the_pictures_that_it_lacks() {
     assert!(story.read("bob/locked_photo.png") == story.read("locked_photo.png"));
 }
 
-/// Makes the blobs look old, so that the upload grace period does not protect them.
+/// Backdates the blobs so that the upload grace period no longer protects them.
 fn backdate(directory: &Path) {
     kept(directory).iter().for_each(|blob| fs::File::open(blob).unwrap().set_modified(UNIX_EPOCH).unwrap());
 }
 
-/// Replaces the stopped node's data with a backup, and starts the node.
+/// Restores the stopped node from a backup and starts it.
 async fn restore(story: &mut Story, backup: &str) {
     story.cluster.wipe(1);
     let mut command = Command::new(&story.cluster.program);
@@ -211,7 +210,7 @@ async fn album_edits_after_a_restore_expose_no_image() {
     story.cluster.stop(1).await;
     restore(&mut story, "backup.icb").await;
 
-    // The restored cluster gives the number of Mum's link to the next link.
+    // The restored cluster reuses the number of Mum's share link for the next one.
     let plumber = story.client("share @plumbing.png --link Plumber=9 --user alice").await.1;
     story.done("album Family @later.png --user alice").await;
     let list = Opened::new(&story, &plumber).list().await.to_string();
@@ -222,7 +221,8 @@ async fn album_edits_after_a_restore_expose_no_image() {
     assert_eq!(open_images(&story, &trip).await, 1, "the next edit repeats it");
 }
 
-/// Until the upgrade is finished, new blobs go where release 0.2.0 finds them. They must not make the cluster adopt the directory.
+/// Until the upgrade is finalized, new blobs are stored where release 0.2.0 expects them. They must not cause the
+/// cluster to adopt the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_at_level_8_does_not_adopt_a_directory_through_its_own_uploads() {
     let mut cluster = TestCluster::configure(1, "");

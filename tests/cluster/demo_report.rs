@@ -1,5 +1,5 @@
-//! The demo as people and programs use it. It runs, its report has the promised form, and its exit codes are the documented ones. However
-//! it ends, it leaves no node and no directory behind.
+//! End-to-end tests of the demo: the report matches its schema, exit codes are as documented, and no node process or
+//! temporary directory is left behind, however the demo exits.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use testkit::demo::{Place, report_schema, told, wait_for};
 use testkit::schema::fault;
 
-/// A demo that ends with the test.
+/// A demo process that is killed on drop.
 struct Running(Option<Child>);
 
 impl Running {
@@ -65,7 +65,7 @@ fn a_run_answers_everything_reports_in_the_form_of_the_schema_and_leaves_nothing
     assert_eq!(report["story"][0], "All 240 requests were answered correctly.");
     let during = &report["periods"][1];
     assert_eq!(during["failed"], report["failures"][0]["node"]);
-    // On a busy machine a write may outlast the failure, and then counts in the next period.
+    // On a loaded machine, a write may finish after the failure ends and be counted in the next period.
     let periods = report["periods"].as_array().unwrap();
     assert!(periods.iter().any(|period| period["writes"]["done"].as_u64() > Some(0)), "{periods:?}");
     for name in ["report.html", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl", "node-1.log"] {
@@ -164,7 +164,7 @@ fn ctrl_c_during_the_load_ends_with_130_and_a_partial_report() {
     });
     demo.signal(Signal::INT);
     let output = demo.output();
-    // If the interrupt comes between the first election and the first request, there is nothing to report.
+    // If SIGINT arrives between the first election and the first request, no report is written.
     assert_eq!(output.status.code(), Some(130), "{}", told(&output));
     if place.out().join("report.json").exists() {
         assert_eq!(place.report()["run"]["partial"], true);
@@ -204,7 +204,7 @@ fn a_second_demo_attaches_to_the_cluster_that_the_first_one_keeps() {
     let retries = second["attempts"]["retries"].as_u64().unwrap();
     assert!(repeats <= retries, "one seed in two runs must not meet the cache of request ids: {repeats} of {retries}");
 
-    // People may show a report to anybody, so it must not have any secret of the cluster.
+    // Reports are meant to be shared, so they must not contain cluster secrets.
     let secrets = first_place.secrets();
     for out in [first_place.out(), second_place.out()] {
         for file in fs::read_dir(out).unwrap() {
@@ -241,7 +241,7 @@ fn what_cannot_work_is_told_on_one_line_with_its_exit_code() {
     }
 }
 
-/// The file of the schema is where the documentation says.
+/// The schema exists at its documented path and requires the stable metric fields.
 #[test]
 fn the_schema_promises_the_stable_block() {
     assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/report.schema.json").exists());

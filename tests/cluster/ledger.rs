@@ -1,4 +1,4 @@
-//! The key-value store on real processes: the commands of users, killed leaders and lost majorities.
+//! Key-value store tests with real processes: CLI commands, leader crashes and quorum loss.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ async fn problem(response: reqwest::Response) -> Problem {
     serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
 }
 
-/// The commands of docs/store.md do what it says, each with its exit code.
+/// The commands in docs/store.md produce the documented output and exit codes.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_that_users_type() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -31,7 +31,7 @@ async fn the_commands_that_users_type() {
     check(&client(&cluster, &["incr", "views", "-1", "--floor", "0"]), 0, "1");
     check(&client(&cluster, &["incr", "views", "-2", "--floor", "0"]), 1, "");
     check(&client(&cluster, &["set", "color", "x", "--if-absent"]), 1, "");
-    // `echo` leaves such a line feed at the end of a value from standard input.
+    // A value piped from `echo` has a trailing newline like these.
     for (value, refused) in [("7\n", &["incr", "color"][..]), ("blue\n", &["cas", "color", "blue", "red"])] {
         check(&client(&cluster, &["set", "color", value]), 0, "");
         let output = client(&cluster, refused);
@@ -49,7 +49,7 @@ async fn the_commands_that_users_type() {
     assert!(hash.status.success() && String::from_utf8_lossy(&hash.stdout).contains("equal"), "{hash:?}");
 }
 
-/// The requests of one message are done each for itself, at any node, and a repeated message does nothing twice.
+/// Requests in a bulk call succeed or fail independently on any node, and retrying the call is idempotent.
 #[tokio::test(flavor = "multi_thread")]
 async fn bulk_requests_are_done_each_for_itself() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -64,7 +64,7 @@ async fn bulk_requests_are_done_each_for_itself() {
         writes(4, put("", "x")),
         writes(5, put("shape", "round")),
     ];
-    // One at a time, the nodes are asked that lead and that do not.
+    // Send the same call to each node in turn, covering the leader and both followers.
     for node in 1..=3 {
         let users = library(&cluster, &[node]);
         let answers = wait_for("all are answered", async || {
@@ -93,7 +93,7 @@ async fn bulk_requests_are_done_each_for_itself() {
     assert_eq!(code(&too_many.unwrap_err()), Some(ProblemCode::BadRequest));
 }
 
-/// `curl` works, too: any node takes any call. The refusal of an invalid key names the reason.
+/// Plain HTTP clients such as `curl` can send any request to any node. Errors for invalid keys state the reason.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_takes_every_call_and_bad_keys_are_refused() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -136,7 +136,7 @@ async fn every_node_takes_every_call_and_bad_keys_are_refused() {
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// An acknowledged write survives `kill -9` of the leader. A request that is repeated at the next leader is not done again.
+/// An acknowledged write survives `kill -9` of the leader, and the next leader deduplicates a retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_the_leader_and_repeated_ids_are_done_once() {
     let mut cluster = TestCluster::start(3, "").await;
@@ -159,7 +159,8 @@ async fn acknowledged_writes_survive_the_leader_and_repeated_ids_are_done_once()
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// Whatever a node waits for, whoever asks it is answered in time: here its leader hangs, with a majority of the nodes, so nobody else can lead.
+/// A node always responds within its deadline. Here a majority, including the leader, is paused, so no new leader can
+/// be elected.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_is_answered_in_time_while_the_leader_hangs() {
     let cluster = TestCluster::start(3, "").await;
@@ -171,12 +172,12 @@ async fn a_caller_is_answered_in_time_while_the_leader_hangs() {
     assert!(http.put(&url).body("blue").send().await.unwrap().status().is_success());
     cluster.signal(leader, Signal::STOP);
     cluster.signal(hung, Signal::STOP);
-    // The last callers come when the leader is already missed.
+    // Stagger the requests so that the last ones arrive after the leader's failure is detected.
     let calls = (0..40).map(async |number| {
         tokio::time::sleep(Duration::from_millis(50 * number)).await;
         let write = async { problem(http.put(&url).body("red").send().await.unwrap()).await.code };
         let read = async { problem(http.get(&url).send().await.unwrap()).await.code };
-        // Half a second more for a busy machine.
+        // Allow an extra 500 ms for a loaded machine.
         tokio::time::timeout(ANSWER_LIMIT + Duration::from_millis(500), async { tokio::join!(write, read) }).await
     });
     for (number, answer) in futures::future::join_all(calls).await.into_iter().enumerate() {
@@ -191,7 +192,7 @@ async fn a_caller_is_answered_in_time_while_the_leader_hangs() {
     cluster.signal(hung, Signal::CONT);
 }
 
-/// A follower that is cut off does not redirect callers to the leader that it cannot hear, but reports that there is no quorum.
+/// A partitioned follower reports that there is no quorum instead of redirecting clients to the unreachable leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_misses_its_leader_sends_nobody_there() {
     let cluster = TestCluster::start(3, "").await;
@@ -212,7 +213,7 @@ async fn a_follower_that_misses_its_leader_sends_nobody_there() {
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// A key expires in time, even if there are no writes.
+/// A key expires on time even if there are no writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_expires_although_nobody_writes() {
     let cluster = TestCluster::single("").await;
@@ -230,8 +231,8 @@ async fn a_key_expires_although_nobody_writes() {
     .await;
 }
 
-/// Each write over the limit of waiting writes is refused with its own error code and the time to wait. Acknowledged writes are there, and
-/// refused ones are not.
+/// Writes beyond the queue limit are rejected with a dedicated error code and a retry delay. Acknowledged writes are
+/// stored and rejected ones are not.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_over_the_limit_are_shed_and_none_is_lost() {
     let cluster = TestCluster::start(3, &format!("{PATIENT}[limits]\nwaiting_writes = 8\n")).await;
@@ -273,8 +274,8 @@ async fn writes_over_the_limit_are_shed_and_none_is_lost() {
     assert_eq!(found, done);
 }
 
-/// The configuration sets the limits of keys and values. With a lower limit, larger keys are refused with its name. With a higher one,
-/// larger values travel between nodes.
+/// Key and value size limits are configurable. Errors name the exceeded setting, and values up to a raised limit are
+/// replicated.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limits_of_keys_and_values_can_be_configured() {
     let cluster = TestCluster::start(3, &format!("{PATIENT}[limits]\nkey_bytes = 8\nvalue_kib = 1536\n")).await;
@@ -295,7 +296,7 @@ async fn the_limits_of_keys_and_values_can_be_configured() {
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// A watcher gets every change once and in order, even if the node that it watches is killed.
+/// A watcher receives every change exactly once and in order, even if the node it is connected to is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_goes_on_at_another_node_without_a_gap() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -318,7 +319,7 @@ async fn a_watch_goes_on_at_another_node_without_a_gap() {
     assert_eq!(watch.next().await.unwrap().item, None);
 }
 
-/// `set`, `get` and `delete` work for any key, whatever it looks like in a URL.
+/// `set`, `get` and `delete` work for any key, including keys that have special meaning in a URL.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_key_is_set_read_and_removed() {
     let cluster = TestCluster::single("").await;
@@ -339,8 +340,8 @@ async fn any_key_is_set_read_and_removed() {
     }
 }
 
-/// A value that takes six times its size in JSON is read, listed and watched like any other. And a watcher learns its first revision before
-/// anything has changed.
+/// A value that expands sixfold in JSON can still be read, listed and watched. A watcher also receives its starting
+/// revision before any change occurs.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_values_are_listed_and_watched() {
     let cluster = TestCluster::single("").await;
@@ -363,7 +364,7 @@ async fn the_largest_values_are_listed_and_watched() {
     }
 }
 
-/// A full store says so, and goes on: repeated requests get their answers again, and deleting makes room.
+/// A full store rejects new data but stays available: retries return their cached results, and deletes free space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_store_refuses_to_grow_and_nothing_else() {
     let cluster = TestCluster::single("[limits]\nledger_mib = 1\n").await;

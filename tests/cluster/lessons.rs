@@ -1,8 +1,8 @@
-//! `demo lesson` as students use it. The comment of each test is the promise that it keeps.
+//! Tests of the `demo lesson` command.
 
 use testkit::demo::{Place, told};
 
-/// The page that steps through an election needs no node and no other file.
+/// The election walkthrough page is self-contained and needs no running node.
 #[test]
 fn a_page_with_an_election_is_written() {
     let place = Place::new();
@@ -13,7 +13,7 @@ fn a_page_with_an_election_is_written() {
     assert!(page.contains("Do I get your vote in term 2?") && !page.contains("src="), "{text}");
 }
 
-/// Without a terminal the program asks no question and starts no node.
+/// Without a terminal, the command lists the lessons instead of prompting, and starts no nodes.
 #[test]
 fn without_a_terminal_the_lessons_are_listed() {
     let place = Place::new();

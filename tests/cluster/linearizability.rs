@@ -1,4 +1,5 @@
-//! A short history under the nemesis. `tests/stress/alone/linearizability.rs` runs longer ones.
+//! Checks a short history for linearizability under the nemesis. See `tests/stress/alone/linearizability.rs` for longer
+//! runs.
 
 use image_cloud_base::time::unix_millis;
 use testkit::{from_environment, linearizability};

@@ -1,4 +1,4 @@
-//! `client log` and `cloud-node log`: what the cluster has agreed on, entry by entry.
+//! Tests of `client log` and `cloud-node log`, which print the entries of the replicated log.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
-/// The rows of `client log -o json` whose text contains `part`.
+/// Returns the rows of `client log -o json` whose description contains `part`.
 async fn rows(cluster: &TestCluster, part: &str) -> Vec<Value> {
     let (code, out, error) = cluster.client("log -o json --last 100").await;
     assert_eq!(code, 0, "{error}");
@@ -22,7 +22,7 @@ fn of_directory(cluster: &TestCluster, id: u16) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A leader that was cut off has an entry that no majority has. The log shows it there, and no more when the links are healed.
+/// A partitioned leader holds an uncommitted entry. The log shows it on that node until the partition heals.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_entry_without_a_majority_is_seen_and_goes_when_the_links_are_healed() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -50,7 +50,7 @@ async fn an_entry_without_a_majority_is_seen_and_goes_when_the_links_are_healed(
     assert_eq!(agreed["nodes"].as_object().unwrap().len(), 3);
 }
 
-/// Whoever may read the log learns nothing of people and pictures. Reading the files of a running node does not change them.
+/// The log output does not reveal user or image names. Reading a running node's files does not modify them.
 #[tokio::test(flavor = "multi_thread")]
 async fn people_and_pictures_stay_hidden_and_files_stay_as_they_are() {
     let cluster = TestCluster::single("").await;

@@ -1,4 +1,4 @@
-//! Real processes under real faults: kills, pauses, simulated failures, link faults and membership changes.
+//! Fault tests with real processes: crashes, pauses, simulated failures, network faults and membership changes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 

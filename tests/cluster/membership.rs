@@ -1,5 +1,4 @@
-//! Nodes are added, removed and replaced while the cluster runs, with real processes under load. The comment of each test is the promise
-//! that it keeps.
+//! Membership tests with real processes under load: adding, removing and replacing nodes in a running cluster.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use image_cloud_base::time;
 use testkit::membership::{copy, follower, has_stopped_as_removed, make, voters, waits};
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
-/// One voter becomes three, and then one again. Each time the program says how many losses the cluster survives. The last voter cannot be
+/// Grows from one voter to three and back. Each step reports the cluster's fault tolerance. The last voter cannot be
 /// removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_becomes_three_and_one_again() {
@@ -35,14 +34,14 @@ async fn one_node_becomes_three_and_one_again() {
     cluster.done("set still here").await;
 }
 
-/// A node that waits to be admitted learns nothing, takes no jobs and calls no node. It waits for as long as nobody admits it.
+/// A node awaiting admission receives no data, accepts no jobs and contacts no peers, however long it waits.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_waits_learns_nothing_and_takes_nothing() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
     cluster.done("set secret word").await;
     cluster.join(4, 4);
     waits(&cluster, 4).await;
-    // Wait longer than the time after which a node takes jobs without a coordinator.
+    // Wait longer than the delay after which a node would accept jobs without a coordinator.
     let waited = time::now();
     wait_for("a while has passed", async || {
         let status = cluster.status(4).await?;
@@ -59,7 +58,7 @@ async fn a_node_that_waits_learns_nothing_and_takes_nothing() {
     assert_eq!(cluster.status_of(1).await.peers.len(), 2);
 }
 
-/// Impossible changes are refused with their reason, and change nothing. Even asking for them needs the token.
+/// Invalid changes are rejected with a reason and have no effect. Every change request requires the admin token.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_change_that_cannot_be_is_refused_by_name() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -91,8 +90,8 @@ async fn every_change_that_cannot_be_is_refused_by_name() {
     let unasked = post.body("{\"change\":\"remove\",\"node\":2}").send().await.unwrap();
     assert_eq!(unasked.status().as_u16(), 401);
 
-    // One of three nodes is dead. So no other may be removed, and no fourth one may be added that does not run. The dead one may be
-    // removed.
+    // With one of three nodes down, removing a live node or adding a fourth that is not running would lose the quorum.
+    // Removing the dead node is allowed.
     cluster.kill(4);
     let dead = follower(&cluster).await;
     cluster.kill(dead);
@@ -110,7 +109,8 @@ async fn every_change_that_cannot_be_is_refused_by_name() {
     make(&cluster, &format!("members remove {dead}")).await;
 }
 
-/// A node whose directory has a log is not admitted, not even one that was removed before. When the directory is emptied, it is.
+/// A node with an existing log is not admitted, even if it is a former member. It can join after its data directory is
+/// wiped.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_life_never_comes_back() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -129,7 +129,7 @@ async fn a_removed_life_never_comes_back() {
     cluster.replicas_are_equal(&[1, 2, 3, 4]).await;
 }
 
-/// A node with an older copy runs while another disk replaces it elsewhere. It learns that, and stops.
+/// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_that_runs_is_replaced_by_a_node_elsewhere() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -154,7 +154,7 @@ async fn an_older_copy_that_runs_is_replaced_by_a_node_elsewhere() {
     cluster.replicas_are_equal(&cluster.running()).await;
 }
 
-/// Of two changes at the same time one is made. The other is refused with the advice to try again, or is made after it.
+/// Of two concurrent changes, one succeeds. The other either runs after it or is rejected with a hint to retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_change_at_a_time() {
     let mut cluster = TestCluster::start(3, PATIENT).await;

@@ -1,4 +1,4 @@
-//! Real processes on loopback, which are killed, paused, failed and restarted. The comment of each test is the promise that it keeps.
+//! Failover tests with real processes on loopback: crashes, pauses, simulated failures and restarts.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use image_cloud_image::{ClusterKey, Limits};
 use rustix::process::Signal;
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
-/// Seals a picture at one node. Opens the result with the cluster's key, and compares it bit for bit.
+/// Seals an image on the given node and asserts that the cluster key unseals it to the original bytes.
 async fn seals(cluster: &TestCluster, id: u16) {
     let original = picture(id as u8);
     let response = cluster.post(id, &format!("{}?name=p.png", route::SEAL), original.clone()).await.unwrap();
@@ -23,7 +23,7 @@ async fn seals(cluster: &TestCluster, id: u16) {
     assert!(opened.original == original && opened.name == "p.png");
 }
 
-/// E2: the coordinator is killed with `kill -9`. Another one is confirmed in a later term, and the killed node comes back.
+/// E2: after `kill -9` of the coordinator, a new one is confirmed in a later term and the killed node rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_coordinator_is_replaced_and_comes_back() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -53,14 +53,14 @@ async fn a_killed_coordinator_is_replaced_and_comes_back() {
     }
 }
 
-/// E3: a coordinator that hangs (SIGSTOP) is replaced. When it goes on, it follows the new one.
+/// E3: a coordinator paused with SIGSTOP is replaced, and follows the new one when it resumes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_coordinator_is_replaced_and_follows_when_it_goes_on() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
     let first = cluster.settled().await;
     cluster.signal(first.node.0, Signal::STOP);
     let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
-    // The node passes the write on to the coordinator that hangs, and then to the next one, which does it.
+    // The follower forwards the write to the paused coordinator, then retries with the new one, which commits it.
     let written = cluster.post_json(others[0], kv::KV, r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).await;
     assert_eq!(written.status().as_u16(), 200, "{}", written.text().await.unwrap());
     let second = wait_for("both others confirm another coordinator", async || {
@@ -77,8 +77,8 @@ async fn a_paused_coordinator_is_replaced_and_follows_when_it_goes_on() {
     cluster.stop(first.node.0).await;
 }
 
-/// E1, E7: nodes with different numbers of real jobs elect the one with the lowest load. The printed list has every load, and marks the
-/// winner.
+/// E1, E7: with real jobs running, the least loaded node is elected. The logged result lists each node's load and marks
+/// the winner.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lowest_load_wins_and_the_printed_list_shows_it() {
     let mut cluster =
@@ -86,7 +86,7 @@ async fn the_lowest_load_wins_and_the_printed_list_shows_it() {
     let first = cluster.settled().await;
     let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
     let (busy, idle) = (others[0], others[1]);
-    // The node with the lower id gets the work, so that a tie-break by id cannot look like a decision by load.
+    // Load the node with the lower ID, so that an ID tie-break cannot be mistaken for a load-based decision.
     let work: Vec<_> = (0..4)
         .map(|seed| {
             let (url, image) = (cluster.url(busy) + route::SEAL, picture(seed));
@@ -110,13 +110,13 @@ async fn the_lowest_load_wins_and_the_printed_list_shows_it() {
     }
 }
 
-/// A failed coordinator answers no call and is replaced. It recovers with `StateSync`, and then is Active again.
+/// A failed coordinator stops responding and is replaced. It recovers through `StateSync` and becomes Active again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_node_is_silent_and_recovers_by_state_sync() {
     let cluster = TestCluster::start(3, PATIENT).await;
     let first = cluster.settled().await;
     let failed = first.node.0;
-    // This is long enough for the others to elect a new coordinator.
+    // Long enough for the other nodes to elect a new coordinator.
     cluster.fail(failed, Duration::from_secs(8)).await;
     assert!(cluster.status(failed).await.is_none(), "a Failed node answered");
     let other = cluster.running().into_iter().find(|id| *id != failed).unwrap();
@@ -146,7 +146,7 @@ async fn a_failed_node_is_silent_and_recovers_by_state_sync() {
     assert!(from.is_some_and(|from| from.0 != failed) && entries > 0, "{synced_by:?}");
 }
 
-/// A node stays Recovering and takes no jobs until its `StateSync` is answered.
+/// A node stays Recovering and rejects jobs until it receives a `StateSync` response.
 #[tokio::test(flavor = "multi_thread")]
 async fn while_state_sync_is_held_back_the_node_stays_recovering_without_jobs() {
     let cluster = TestCluster::start(3, "[recovery]\njobs_only_after_ms = 600000\n").await;
@@ -154,7 +154,7 @@ async fn while_state_sync_is_held_back_the_node_stays_recovering_without_jobs() 
     let failed = cluster.running().into_iter().find(|id| *id != coordinator).unwrap();
     let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != failed).collect();
     cluster.fail(failed, Duration::from_secs(2)).await;
-    // Paused processes accept the question and do not answer it.
+    // Paused processes accept the request but never respond.
     for id in &others {
         cluster.signal(*id, Signal::STOP);
     }
@@ -177,13 +177,13 @@ async fn while_state_sync_is_held_back_the_node_stays_recovering_without_jobs() 
     seals(&cluster, failed).await;
 }
 
-/// Jobs need no ledger: without a majority the node goes on sealing, and no coordinator is confirmed.
+/// Jobs do not depend on the ledger: without a quorum, no coordinator is confirmed but sealing continues.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_sealing_goes_on_and_no_coordinator_is_confirmed() {
     let mut cluster = TestCluster::start(3, "").await;
     let first = cluster.settled().await;
     let survivor = cluster.running().into_iter().find(|id| *id != first.node.0).unwrap();
-    // Kill both at the same time. Otherwise the second one could still elect the survivor before it ends.
+    // Kill both simultaneously, or the second could vote for the survivor before it dies.
     let lost: Vec<u16> = cluster.running().into_iter().filter(|id| *id != survivor).collect();
     lost.iter().for_each(|id| cluster.signal(*id, Signal::KILL));
     lost.iter().for_each(|id| cluster.kill(*id));
@@ -197,7 +197,7 @@ async fn without_a_majority_sealing_goes_on_and_no_coordinator_is_confirmed() {
     cluster.settled_after(first.term.0).await;
 }
 
-/// E5: two of three nodes fail and recover at the same time. Neither waits for the other for ever.
+/// E5: two of three nodes fail and recover simultaneously without deadlocking.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_three_failed_and_recovering_together_find_a_coordinator() {
     let cluster = TestCluster::start(3, "").await;
@@ -205,12 +205,13 @@ async fn two_of_three_failed_and_recovering_together_find_a_coordinator() {
     let other = cluster.running().into_iter().find(|id| *id != first.node.0).unwrap();
     cluster.fail(first.node.0, Duration::from_secs(1)).await;
     cluster.fail(other, Duration::from_secs(1)).await;
-    // The former coordinator may coordinate again in its old term, because no other node could be elected in the meantime.
+    // The former coordinator may resume in its old term, because no election could succeed in the meantime.
     assert!(cluster.settled().await.term >= first.term);
     cluster.won_terms(&[1, 2, 3]).await;
 }
 
-/// All three nodes are killed and started at the same time. They still have their logs, and confirm a coordinator in a later term.
+/// After all three nodes are killed and restarted together, they recover their logs and confirm a coordinator in a
+/// later term.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_three_restarted_at_once_find_a_coordinator() {
     let mut cluster = TestCluster::start(3, "").await;
@@ -227,7 +228,7 @@ async fn all_three_restarted_at_once_find_a_coordinator() {
     assert_eq!(cluster.status_of(2).await.cluster_id, cluster_id, "the cluster keeps its name");
 }
 
-/// A cluster of one has no other node to ask, and still comes back from a failure.
+/// A single-node cluster recovers from a failure even though it has no peer to sync from.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_comes_back_from_a_failure() {
     let cluster = TestCluster::start(1, "").await;
@@ -237,7 +238,7 @@ async fn a_single_node_comes_back_from_a_failure() {
     seals(&cluster, 1).await;
 }
 
-/// E0: a node whose disk was wiped could vote twice under its old id. It takes no part, and says what it needs.
+/// E0: a wiped node could vote twice under its old ID, so it does not participate and logs how to replace it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_node_keeps_out_and_says_what_is_needed() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -253,7 +254,7 @@ async fn a_wiped_node_keeps_out_and_says_what_is_needed() {
     assert_eq!(cluster.status_of(coordinator.node.0).await.coordinator, Some(coordinator));
 }
 
-/// Both strategies share their code. With `raft`, Raft's own timeouts begin the elections, and the rest is the same.
+/// The `raft` strategy starts elections on Raft's own timeouts and otherwise shares its code with the default strategy.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_strategy_raft_a_killed_coordinator_is_replaced_too() {
     let mut cluster = TestCluster::start(3, "[election]\nstrategy = \"raft\"\n").await;

@@ -1,4 +1,5 @@
-//! The promise: an offered picture gets from its owner's machine to the reader's, whole, whatever breaks on the way. No other user gets it.
+//! Peer-to-peer transfer tests: an offered image reaches its recipient intact despite failures, and no other user can
+//! fetch it.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -35,14 +36,14 @@ async fn a_shared_picture_is_fetched_and_opened() {
     let said = story.done("view @bob/locked_photo.png --user bob -o @opened.png").await;
     assert!(said.contains("2 of 3 views left") && story.read("opened.png") == story.original, "{said}");
 
-    // No other user gets the picture, and bob does not get it after it was withdrawn.
+    // Other users cannot fetch the image, and neither can Bob after the offer is withdrawn.
     story.ends(3, "fetch 1 --user carol -o @carol/").await;
     story.ends(3, "fetch all --user bob -o @bob/").await;
     story.done("withdraw 1 --user alice").await;
     let over = story.ends(3, "fetch 1 --user bob -o @other/").await;
     assert!(over.contains("alice has withdrawn it"), "{over}");
 
-    // Several pictures are fetched with one command. Files that exist already are not overwritten.
+    // One command fetches several images without overwriting existing files.
     fs::create_dir(story.path("more")).unwrap();
     for number in 1..=3 {
         fs::write(story.path(&format!("more/{number}.png")), picture(number)).unwrap();
@@ -55,12 +56,12 @@ async fn a_shared_picture_is_fetched_and_opened() {
     }
     assert_eq!(story.read("bob/locked_1.png"), b"mine");
 
-    // A wrong number does not stop the other downloads.
+    // An invalid offer number does not abort the other downloads.
     let said = story.ends(1, "fetch 99 2 --user bob -o @some/").await;
     assert!(said.contains("fetched 1 of 2 pictures") && said.contains("99"), "{said}");
     assert_eq!(fs::read_dir(story.path("some")).unwrap().count(), 1);
 
-    // A locked picture is not locked again, and a repeated command gives no further views.
+    // A sealed image is not sealed again, and repeating the command grants no extra views.
     for _ in 0..2 {
         let said = story.done("share --no-keep @locked_photo.png --to carol=2 --user alice").await;
         assert!(said.contains("was locked already; offered to carol"), "{said}");
@@ -68,7 +69,7 @@ async fn a_shared_picture_is_fetched_and_opened() {
     assert!(!story.path("locked_locked_photo.png").exists());
     let inbox = story.done("inbox --user carol").await;
     assert_eq!(inbox.matches("alice offers photo.png, 2 views").count(), 1, "{inbox}");
-    // Neither is its original.
+    // Sharing the original again reuses the sealed file.
     let said = story.done("share --no-keep @photo.png --to carol=2 --user alice").await;
     assert!(said.contains("locked_photo.png was locked already; offered to carol"), "{said}");
     assert!(!story.path("locked_photo-2.png").exists());
@@ -79,7 +80,7 @@ async fn a_shared_picture_is_fetched_and_opened() {
     assert!(story.done("inbox --user carol").await.contains("alice is away"));
 }
 
-/// Alice's presence in the ledger is replaced: by an address at which no program listens, and by one at which carol's does.
+/// Alice's presence record is overwritten with two wrong addresses: one where nothing listens, and Carol's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_two_who_do_not_reach_one_another() {
     let story = Story::begin(&["alice", "bob", "carol"]).await;
@@ -97,7 +98,7 @@ async fn a_node_joins_two_who_do_not_reach_one_another() {
     story.done("fetch 1 --user bob -o @bob/").await;
     assert_eq!(story.read("bob/locked_photo.png"), story.read("locked_photo.png"));
 
-    // Without a node to join them, bob only reaches carol.
+    // Without a relay node, Bob reaches only Carol.
     appear(&story, "alice", Presence { node: None, ..elsewhere }).await;
     let said = story.ends(5, "fetch 1 --user bob -o @other/").await;
     assert!(said.contains("does not have alice's key"), "{said}");
@@ -107,8 +108,8 @@ async fn a_node_joins_two_who_do_not_reach_one_another() {
     assert_eq!(fs::read_dir(story.path("other")).unwrap().count(), 0);
 }
 
-/// Either side is killed with `kill -9` at a random moment. What has arrived stays, and in the end the file is whole. `KILLS` and `SEED`
-/// change the run.
+/// Kills either side with `kill -9` at a random offset. Downloaded data is preserved and the final file is intact.
+/// Configure with `KILLS` and `SEED`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fetch_goes_on_where_it_was_killed() {
     const MEBIBYTES: usize = 32;
@@ -126,7 +127,7 @@ async fn a_fetch_goes_on_where_it_was_killed() {
     };
     let (mut have, mut on_the_way) = (0, 0);
     for kill in 0..kills {
-        // Spread the kills, so that each part of the transfer has about the same length.
+        // Space the kills roughly evenly over the transfer.
         let step = (long.len() as u64 - have) / (kills - kill + 1);
         let moment = have + generator.random_range(1..=2 * step);
         let fetch = story.words("fetch 2 --user bob -o @bob");
@@ -187,7 +188,7 @@ async fn only_present_keys_count_between_peers() {
     story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
     let _alice = serve(&story, "alice").await;
 
-    // Carol claims that the letter was written to her. Alice's program asks the cluster.
+    // Carol forges an inbox item addressed to herself. Alice's server checks it with the cluster.
     let (bob, carol) = (person(&story, "bob").await, person(&story, "carol").await);
     let read = bob.letter(1).await.unwrap();
     let mut hers = read.clone();
@@ -199,7 +200,7 @@ async fn only_present_keys_count_between_peers() {
         .unwrap_err();
     assert!(matches!(refused, PeerError::Denied { .. }), "{refused}");
 
-    // Bob's new keys count at once, and his old ones no longer do.
+    // Bob's key rotation takes effect immediately: the old keys are rejected and the new ones accepted.
     story.done("keys rotate --user bob").await;
     let offered = Offered::of(&read, bob.identity.user()).unwrap();
     let refused = fetch(&bob, &Connections::default(), &offered, &story.path("bob"), &|_| ControlFlow::Continue(()))
@@ -208,7 +209,7 @@ async fn only_present_keys_count_between_peers() {
     assert!(matches!(refused, PeerError::Denied { .. }), "{refused}");
     story.done("fetch 1 --user bob -o @bob/").await;
 
-    // Alice's program still has her old keys, so it no longer counts as alice.
+    // Alice's running server still uses her old keys, so it no longer authenticates as Alice.
     story.done("keys rotate --user alice").await;
     fs::create_dir(story.path("again")).unwrap();
     story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
@@ -220,7 +221,7 @@ async fn only_present_keys_count_between_peers() {
     story.ends(5, "fetch 2 --user bob -o @again/").await;
 }
 
-/// The disk is full. What has arrived stays, and the next call goes on with it.
+/// When the disk fills up, the partial download is preserved and the next fetch resumes from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_keeps_the_part_and_says_what_is_missing() {
     let story = Story::begin(&["alice", "bob"]).await;

@@ -1,4 +1,4 @@
-//! Real processes whose links the `client` program cuts, slows down or makes lossy. The comment of each test is the promise that it keeps.
+//! Network fault tests with real processes: partitions, delays and message loss injected through `client`.
 //!
 //! Tests that assert long-term stability run in the simulator (`tests/model/stability.rs`).
 
@@ -14,7 +14,7 @@ fn sides(cluster: &TestCluster, coordinator: Leadership) -> (u16, [u16; 2]) {
     (coordinator.node.0, others.try_into().unwrap())
 }
 
-/// Waits until these nodes name the same coordinator, with a later term than `before`. Returns it.
+/// Waits until both nodes report the same coordinator in a later term than `before`, and returns it.
 async fn replaced(cluster: &TestCluster, before: Leadership, nodes: [u16; 2]) -> Leadership {
     wait_for("the majority confirms another coordinator", async || {
         let a = cluster.status(nodes[0]).await?.coordinator?;
@@ -24,8 +24,8 @@ async fn replaced(cluster: &TestCluster, before: Leadership, nodes: [u16; 2]) ->
     .await
 }
 
-/// Heals all links, and checks the result. There is one coordinator, in the latest term, and all nodes agree on it. All logs are equally
-/// long, and no term was won twice.
+/// Heals all network links and verifies convergence: all nodes agree on one coordinator in the latest term, all logs
+/// have the same length, and no term had two winners.
 async fn heals(cluster: &TestCluster) -> Leadership {
     cluster.done("heal").await;
     let coordinator = wait_for("all agree and have caught up", async || {
@@ -43,8 +43,8 @@ async fn heals(cluster: &TestCluster) -> Leadership {
     coordinator
 }
 
-/// E2, and the table of planes. The majority confirms a new coordinator. The old one is alone: it commits nothing, but still seals
-/// pictures. After healing there is one coordinator, and all nodes agree on it.
+/// E2 and the table of planes: the majority confirms a new coordinator, while the isolated one commits nothing but
+/// still seals images. After healing, all nodes agree on one coordinator.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_in_the_minority_is_replaced_and_follows_after_healing() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -55,8 +55,8 @@ async fn a_coordinator_in_the_minority_is_replaced_and_follows_after_healing() {
     let second = replaced(&cluster, first, majority).await;
     assert_ne!(second.node, first.node);
 
-    // The old coordinator may still believe that it coordinates in its old term, because it has not heard of another. It never names a
-    // later term, and none of its decisions is committed.
+    // The isolated node may still report itself as coordinator of its old term. It never reports a later term and
+    // commits nothing.
     let before = cluster.status_of(old).await;
     let write = cluster.post_json(old, kv::route::KV, r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).await;
     assert!(write.status().is_server_error(), "{}", write.status());
@@ -76,7 +76,8 @@ async fn a_coordinator_in_the_minority_is_replaced_and_follows_after_healing() {
     wait_for("it takes everything again", async || (ready(route::READYZ_FOR_STORE).await == 200).then_some(())).await;
 }
 
-/// A coordinator whose messages are lost is replaced, although it receives those of all others. It follows the new one at once.
+/// A coordinator whose outbound messages are dropped is replaced. It still receives messages, so it follows the new
+/// coordinator immediately.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_that_is_not_heard_is_replaced_and_follows() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -88,7 +89,7 @@ async fn a_coordinator_that_is_not_heard_is_replaced_and_follows() {
     assert_eq!(heals(&cluster).await, second);
 }
 
-/// Elections repeat lost messages. So a killed coordinator is replaced even if every link loses one message in ten.
+/// Elections retransmit lost messages, so a killed coordinator is replaced even with 10% loss on every network link.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_tenth_of_all_messages_lost_a_killed_coordinator_is_replaced() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -101,13 +102,13 @@ async fn with_a_tenth_of_all_messages_lost_a_killed_coordinator_is_replaced() {
     replaced(&cluster, first, others).await;
     cluster.spawn(old);
     let (code, _, stderr) = cluster.client("heal").await;
-    // The node that has just been started may not answer yet; it has no faults.
+    // The restarted node may not be reachable yet, but it has no faults to clear.
     assert!(code == 0 || code == 4, "{stderr}");
     heals(&cluster).await;
 }
 
-/// Two of three nodes both believe that they lead, and are silent because they hear no majority. When the link between them is healed, they
-/// find each other.
+/// Two of three nodes each consider themselves leader, but stop sending because neither can reach a quorum. They
+/// converge once the network link between them heals.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_silent_coordinators_find_one_another_after_healing() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -124,7 +125,8 @@ async fn two_silent_coordinators_find_one_another_after_healing() {
     wait_for("writes are done again", async || (cluster.client("set after healing").await.0 == 0).then_some(())).await;
 }
 
-/// Every wrong call has its own error and exit code. If a node could not be told of a partition, the program calls it partial.
+/// Each invalid command has a specific error and exit code. If a node is unreachable, the partition is reported as
+/// partial.
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_and_partial_partitions_say_so() {
     let mut cluster = TestCluster::start(3, PATIENT).await;

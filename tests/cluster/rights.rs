@@ -1,4 +1,4 @@
-//! Views on real processes: there is never one too many, and none is lost, whoever races and whichever node is killed.
+//! View quota tests with real processes: views are never overspent or lost, despite races and node crashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use image_cloud_base::time::unix_millis;
 use testkit::users::{Person, fresh_id, header_of, image_id};
 use testkit::{PATIENT, TestCluster, from_environment, picture};
 
-/// Checks that every right adds up, and that each link of the audit chain follows from the one before it. Returns the actions.
+/// Asserts that every user's view counts balance and that the audit hash chain is intact. Returns the audit entries.
 fn check(look: &Look) -> &[AuditEntry] {
     let owned = look.owned.as_ref().expect("the owner sees it all");
     for (user, right) in &owned.rights {
@@ -27,7 +27,7 @@ fn check(look: &Look) -> &[AuditEntry] {
     &owned.audit
 }
 
-/// Starts three nodes with this configuration, and registers the two users of most of these tests.
+/// Starts three nodes with the given configuration and registers Alice and Bob.
 async fn alice_and_bob(config: &str) -> (TestCluster, Person, Person) {
     let cluster = TestCluster::start(3, config).await;
     let alice = Person::register(&cluster, "alice", 1).await;
@@ -35,7 +35,8 @@ async fn alice_and_bob(config: &str) -> (TestCluster, Person, Person) {
     (cluster, alice, bob)
 }
 
-/// The story of docs/sharing.md: bob opens the picture as often as he may, and alice's changes count at once.
+/// The scenario from docs/sharing.md: Bob can view the image up to his quota, and Alice's changes take effect
+/// immediately.
 #[tokio::test(flavor = "multi_thread")]
 async fn named_people_open_it_as_often_as_they_may() {
     let (cluster, alice, bob) = alice_and_bob(PATIENT).await;
@@ -64,7 +65,7 @@ async fn named_people_open_it_as_often_as_they_may() {
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// No secret key is found in the nodes' logs, in Raft's log or in snapshots. No crash writes one to the disk.
+/// Secret keys do not appear in node logs, the Raft log or snapshots, and core dumps are disabled.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_secret_is_in_a_log_or_on_a_nodes_disk() {
     let (mut cluster, alice, bob) = alice_and_bob(&format!("{PATIENT}[log]\nsnapshot_entries = 4\n")).await;
@@ -73,7 +74,7 @@ async fn no_secret_is_in_a_log_or_on_a_nodes_disk() {
     let answer = bob.act(&cluster, &header, ImageAction::View, id).await.unwrap();
     let data_key = bob.key_in(&answer, id).unwrap().data_key;
     bob.act(&cluster, &header, ImageAction::Lease { views: 1, for_ms: 60_000 }, fresh_id()).await.unwrap();
-    // Everybody can read refusals, too.
+    // Error responses are readable by anyone, so search them too.
     let mut wrong = header.clone();
     wrong[header.len() - 1] ^= 1;
     let mut told = Vec::new();
@@ -88,7 +89,7 @@ async fn no_secret_is_in_a_log_or_on_a_nodes_disk() {
         let core = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
         assert!(core.split_whitespace().filter(|word| *word == "0").count() == 2, "{core}");
     }
-    // When a node stops, it writes to disk what it still holds in memory.
+    // Stop the nodes so that they flush buffered data to disk.
     for node in 1..=3 {
         cluster.stop(node).await;
     }
@@ -118,7 +119,7 @@ async fn no_secret_is_in_a_log_or_on_a_nodes_disk() {
         for entry in std::fs::read_dir(place).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                // This directory is where the secrets belong.
+                // Skip the directory that is meant to hold the secrets.
                 places.extend((!path.ends_with("data/cluster")).then_some(path));
                 continue;
             }
@@ -138,7 +139,7 @@ async fn no_secret_is_in_a_log_or_on_a_nodes_disk() {
     assert!(searched > 10_000, "hardly anything was searched: {searched} bytes");
 }
 
-/// A node that does not lead does the public-key work, and passes the command on. No caller is redirected.
+/// A follower does the public-key work itself and forwards the command to the leader. Clients are not redirected.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_answers_a_view_while_the_leader_orders() {
     let cluster = TestCluster::start(3, "").await;
@@ -167,8 +168,8 @@ async fn any_node_answers_a_view_while_the_leader_orders() {
     assert_eq!(nodes, BTreeSet::from([1, 2, 3]), "the audit says who was asked");
 }
 
-/// 64 readers race for 10 views while the leader is killed. Exactly 10 keys are released, each for a recorded view. `VIEW_RACES` sets the
-/// number of races (2 by default).
+/// 64 clients race for 10 views while the leader is killed. Exactly 10 keys are released, each with an audit entry.
+/// `VIEW_RACES` sets the number of races (default: 2).
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_who_race_get_exactly_the_views_there_are() {
     let races = from_environment("VIEW_RACES", 2);
@@ -185,7 +186,7 @@ async fn readers_who_race_get_exactly_the_views_there_are() {
             (id, bob.until_decided_at::<RightsAnswer>(&urls, route::RIGHTS, &body, id).await)
         };
         let kill = async {
-            // The moment is a different one in each race.
+            // Vary the time of the kill between races.
             tokio::time::sleep(Duration::from_millis(race * 3 % 40)).await;
             cluster.kill(leader.node.0);
         };
@@ -214,7 +215,7 @@ async fn readers_who_race_get_exactly_the_views_there_are() {
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// When alice takes rights away, the place in the log decides: every view before that entry counts, and there is none after it.
+/// Log order decides a race with a revocation: views before its entry succeed, and none succeed after it.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_taken_away_parts_the_views_before_it_from_those_after_it() {
     let (cluster, alice, bob) = alice_and_bob(PATIENT).await;
@@ -243,7 +244,8 @@ async fn what_is_taken_away_parts_the_views_before_it_from_those_after_it() {
     }
 }
 
-/// Alice grants views while bob spends some and the leader is killed. Her grant counts once: there is no view too many, and none is lost.
+/// Alice grants views while Bob spends them and the leader is killed. Each grant is applied exactly once, so no view is
+/// duplicated or lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn views_that_are_granted_while_others_are_spent_are_all_there() {
     let (mut cluster, alice, bob) = alice_and_bob(PATIENT).await;
@@ -272,7 +274,8 @@ async fn views_that_are_granted_while_others_are_spent_are_all_there() {
     assert_eq!(bob.view(&cluster, &sealed).await.unwrap_err().code, ProblemCode::Denied);
 }
 
-/// The expiry date counts whoever leads. There are views before it and none after it. When alice moves the date, the picture opens again.
+/// Expiry is enforced across a leader change: views succeed only before the expiry time. Clearing the expiry restores
+/// access.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expiry_parts_the_views_by_the_date_of_their_entries() {
     let (mut cluster, alice, bob) = alice_and_bob(PATIENT).await;
@@ -311,12 +314,12 @@ async fn an_expiry_parts_the_views_by_the_date_of_their_entries() {
     bob.view(&cluster, &sealed).await.unwrap();
 }
 
-/// The leader is killed when the view is on the disks of the others, but not answered yet. The next leader has the view, and answers the
-/// repeated request with it: one view, one key.
+/// The leader is killed after replicating a view but before responding. The next leader serves the retry from the same
+/// entry, so only one view is spent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_view_that_outlives_its_leader_is_answered_by_the_next_one() {
     let (mut cluster, alice, bob) = alice_and_bob(PATIENT).await;
-    // The node decides when the entry is sent, so this test tries until it meets the moment.
+    // The test cannot control when the entry is sent, so it retries until it hits that window.
     for attempt in 1.. {
         let leader = cluster.settled().await.node.0;
         let others = (1..=3).filter(|node| *node != leader).map(|node| node.to_string()).collect::<Vec<_>>().join(",");
@@ -342,7 +345,7 @@ async fn a_view_that_outlives_its_leader_is_answered_by_the_next_one() {
         if unanswered.is_ok() {
             assert_eq!(entries[0].node.0, leader, "an answer without a majority");
         }
-        // If the test was held up for a moment, it has killed the leader too late.
+        // If the test was delayed, the leader was killed too late.
         let outlived = unanswered.is_err() && entries[0].node.0 == leader;
         cluster.spawn(leader);
         cluster.settled().await;

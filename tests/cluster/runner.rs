@@ -1,5 +1,5 @@
-//! `cloud-node up` and the commands that go with it. Nodes are restarted when they die, stop when they are told to, and leave nothing
-//! behind.
+//! Tests of `cloud-node up` and related commands: crashed nodes are restarted, stopped nodes stay down, and no process
+//! is left behind.
 
 use std::fs;
 use std::io::Read;
@@ -14,7 +14,7 @@ use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-/// If all nodes are stopped during a rolling restart, none is started again.
+/// If `down` runs during a rolling restart, no node is started again.
 #[tokio::test]
 async fn a_restart_starts_nothing_that_was_told_to_stop() {
     let cluster = TestCluster::configure(3, "");
@@ -26,7 +26,7 @@ async fn a_restart_starts_nothing_that_was_told_to_stop() {
         meanwhile(&cluster, "down").await
     };
     let ((restarted, text), (stopped, _)) = tokio::join!(meanwhile(&cluster, "restart all"), stopping);
-    // The message depends on whether `down` arrives before or after the node was started again.
+    // The message depends on whether `down` arrives before or after the node restarts.
     let is_explained = text.contains("all nodes are being stopped") || text.contains("was stopped meanwhile");
     assert!((restarted, stopped) == (1, 0) && is_explained, "{text}");
     assert!((1..=3).all(|node| !listens(&cluster, node)));
@@ -44,7 +44,7 @@ async fn a_killed_runner_leaves_no_node_behind() {
     wait_for("the node has ended", async || (!listens(&cluster, 1)).then_some(())).await;
 }
 
-/// A request before the cluster has begun reports at once which nodes it waits for.
+/// A request sent before the cluster has formed immediately reports which nodes are missing.
 #[tokio::test]
 async fn a_job_before_the_cluster_has_begun_says_who_is_missing() {
     let cluster = TestCluster::configure(3, "");
@@ -73,7 +73,7 @@ async fn nodes_that_were_started_elsewhere_stay_as_they_are() {
     assert_eq!((cluster.running(), listens(&cluster, 3)), (vec![1, 2], false));
 }
 
-/// A process that ignores SIGTERM is killed after the time limit.
+/// A process that ignores SIGTERM is killed after the grace period.
 #[test]
 fn who_does_not_stop_is_killed_after_the_limit() {
     let mut processes = Processes::default();
@@ -81,14 +81,14 @@ fn who_does_not_stop_is_killed_after_the_limit() {
     let mut stubborn = Command::new("sh");
     stubborn.args(["-c", "trap '' TERM; echo; while :; do sleep 0.1; done"]).stdout(Stdio::piped());
     let started = processes.start(node, &mut stubborn).unwrap();
-    // The process writes this byte when its trap is set.
+    // The process writes this byte once its trap is installed.
     started.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
     let began = now();
     assert_eq!(processes.stop_all(Duration::from_millis(300)), [node]);
     assert!(now().since(began) < Duration::from_secs(10) && processes.running().is_empty());
 }
 
-/// If another program has the ports, the command says so, and no runner stays behind.
+/// If another process holds the ports, the command reports the conflict and the runner exits.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_port_that_another_program_has_is_named() {
     let cluster = TestCluster::configure(3, "");
@@ -101,7 +101,7 @@ async fn a_port_that_another_program_has_is_named() {
     .await;
 }
 
-/// Two clusters on one machine use the same default ports.
+/// Two clusters on one machine share the default ports, so the client must not write to the wrong one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_refuses_the_cluster_of_another_directory() {
     let cluster = TestCluster::configure(1, "");

@@ -1,4 +1,4 @@
-//! A share link's view quota holds while the leader is killed.
+//! A share link's view quota is enforced across a leader crash.
 
 use futures::future::join_all;
 use image_cloud_base::protocol::problem::ProblemCode;
@@ -14,7 +14,7 @@ async fn a_link_opens_a_picture_exactly_so_often() {
     let header = link.header().await;
     assert_eq!(left(&link.look().await.unwrap()), [10], "looking costs nothing");
 
-    // 64 devices race for ten views, each asks twice, and the leader is killed.
+    // 64 devices race for ten views while the leader is killed. Each sends its request twice.
     let leader = story.cluster.settled().await.node.0;
     let race = join_all((0..64).map(async |id| {
         let first = link.view(&header, id).await;
@@ -32,7 +32,7 @@ async fn a_link_opens_a_picture_exactly_so_often() {
     story.cluster.settled().await;
     assert_eq!(left(&link.look().await.unwrap()), [0]);
 
-    // From the withdrawal on, not even a spent view opens anything.
+    // After withdrawal, even a retry of a spent view is rejected.
     let list = story.done("links --user alice").await;
     assert!(list.contains("Grandma") && list.contains("0 of 10"), "{list}");
     let said = story.done("withdraw 1 --user alice").await;

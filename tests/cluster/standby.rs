@@ -1,9 +1,9 @@
-//! Nodes that are shut down by command. They go on standby, and come back.
+//! Standby tests: `client shutdown` puts a node in standby, from which it can rejoin.
 
 use image_cloud_base::protocol::status::NodeState;
 use testkit::{PATIENT, TestCluster, wait_for};
 
-/// Two users each shut down a node at the same moment. Together they must not take the majority away.
+/// Two concurrent shutdown commands for different nodes must not break the quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_outlives_two_commands_at_the_same_moment() {
     let cluster = TestCluster::start(3, PATIENT).await;
@@ -22,7 +22,7 @@ async fn a_majority_outlives_two_commands_at_the_same_moment() {
     cluster.done("set color blue").await;
 }
 
-/// A node on the other side of a partition does not count towards the majority.
+/// The shutdown quorum check excludes nodes on the other side of a partition.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_cut_off_does_not_count_towards_the_majority() {
     let mut cluster = TestCluster::start(3, PATIENT).await;
@@ -31,7 +31,7 @@ async fn who_is_cut_off_does_not_count_towards_the_majority() {
     let (code, _, stderr) = cluster.client("shutdown 1").await;
     assert!(code == 1 && stderr.contains("1 node would take part, and it takes 2"), "{code}: {stderr}");
     cluster.done("heal").await;
-    // A client that only knows addresses learns from the other nodes which node does not answer.
+    // A client given only addresses identifies the unreachable node by querying the others.
     cluster.stop(3).await;
     let addresses: Vec<String> = (1..=3).map(|node| cluster.http_address(node).to_string()).collect();
     let restart = format!("restart 3 --nodes {}", addresses.join(","));
@@ -39,7 +39,7 @@ async fn who_is_cut_off_does_not_count_towards_the_majority() {
     assert!(code == 4 && stderr.contains("node 3 does not run"), "{code}: {stderr}");
 }
 
-/// A process on standby can be stopped like any other. The next process of this node takes part at once.
+/// A process in standby can be stopped normally. The node's next process rejoins immediately.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_process_takes_part_by_itself() {
     let mut cluster = TestCluster::start(3, PATIENT).await;

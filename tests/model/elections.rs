@@ -1,7 +1,8 @@
-//! Whole elections in virtual time: the product's cores and Raft, while leaders are killed, cut off or paused, votes get lost, and loads swing.
-//! `sim::stage` says what is real and what is simulated.
+//! End-to-end elections in virtual time, using the production cores and Raft. Leaders are killed, partitioned or paused
+//! while votes are dropped and loads fluctuate. See `sim::stage` for which parts are simulated.
 //!
-//! `ELECTIONS=10000 cargo test --release --test model elections` plays more elections than the default, and `ELECTION_SEED=17` plays one again.
+//! `ELECTIONS=10000 cargo test --release --test model elections` runs more elections, and `ELECTION_SEED=17` replays
+//! one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,23 +19,23 @@ use sim::disk::Honesty;
 use sim::node_cluster::{Stage, now};
 use sim::raft_cluster::{Content, Message, NODES, Post, World};
 
-/// How often the stage is looked at.
 const LOOK: Duration = Duration::from_millis(1);
-/// How often all promises of Raft are checked, which takes longer.
+/// Interval between Raft invariant checks, which are more expensive than polls.
 const CHECK: Duration = Duration::from_millis(25);
 
-/// How long TCP waits at least before it sends a packet again.
+/// TCP's minimum retransmission timeout.
 const RETRANSMISSION_MICROS: u64 = 200_000;
 
-/// What happens to the leader.
+/// The fault injected into the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Killed,
     CutOff,
     Paused,
-    /// The leader is killed, and the first vote for the next one is lost.
+    /// The leader is killed, and the first vote for its successor is dropped.
     KilledAndVoteLost,
-    /// The leader is killed. From then on one packet in twenty is lost, so TCP sends it again and its message is late.
+    /// The leader is killed, and from then on 5% of packets are lost, so their messages are delayed by a TCP
+    /// retransmission.
     KilledOnBadLinks,
 }
 
@@ -42,7 +43,7 @@ impl Fault {
     const ALL: [Fault; 5] =
         [Fault::Killed, Fault::CutOff, Fault::Paused, Fault::KilledAndVoteLost, Fault::KilledOnBadLinks];
 
-    /// By when the others must have a leader again.
+    /// Returns the time within which a new leader must be elected.
     fn limit(self) -> Duration {
         Duration::from_millis(match self {
             Fault::Killed => 100,
@@ -52,12 +53,12 @@ impl Fault {
     }
 }
 
-/// Carries messages within two milliseconds.
+/// A network with at most 2 ms of base latency.
 struct Network {
     random: std::sync::Mutex<SmallRng>,
-    /// Set to lose the next vote.
+    /// When set, the next granted vote is dropped.
     loses_vote: AtomicBool,
-    /// Set to lose one packet in twenty.
+    /// When set, 5% of packets are lost and retransmitted.
     loses_packets: AtomicBool,
 }
 
@@ -73,13 +74,13 @@ impl Post for Network {
     fn arrive(&self, _: &Message, _: bool) {}
 }
 
-/// Whether the message grants a vote, or promises one in a pre-vote.
+/// Returns whether the message grants a vote or a pre-vote.
 fn is_vote(content: &Content) -> bool {
     let Content::Answer(_, answer) = content else { return false };
     matches!(codec::decode(answer), Ok(Response::Vote(Voted { is_granted: true, .. })))
 }
 
-/// Plays one election, and returns how long the cluster was without a leader.
+/// Runs one election and returns the failover time.
 fn play(seed: u64, fault: Fault) -> Result<Duration, String> {
     let random = std::sync::Mutex::new(SmallRng::seed_from_u64(seed));
     let network = Arc::new(Network { random, loses_vote: AtomicBool::default(), loses_packets: AtomicBool::default() });
@@ -141,7 +142,7 @@ pub fn knows(stage: &Stage, index: usize) -> Option<Leadership> {
     stage.look(index, |cores| cores.election.coordinator()).flatten()
 }
 
-/// Waits until a majority names a coordinator that runs, of a later term than `before`.
+/// Waits until a majority reports a running coordinator in a later term than `before`.
 pub async fn until_led(stage: &Stage, before: Option<Leadership>, limit: Duration) -> Result<Leadership, String> {
     let end = now() + limit;
     loop {
@@ -156,7 +157,7 @@ pub async fn until_led(stage: &Stage, before: Option<Leadership>, limit: Duratio
     }
 }
 
-/// Lets time pass. Raft must keep its promises.
+/// Advances virtual time while checking Raft's invariants.
 pub async fn watch(stage: &Stage, time: Duration) -> Result<(), String> {
     let end = now() + time;
     while now() < end {

@@ -1,4 +1,4 @@
-//! Every test run replays the committed inputs of the fuzz targets. The first of these inputs are made here.
+//! Replays the committed fuzz corpus on every test run, and generates its initial seeds.
 
 #[path = "../../fuzz/bodies.rs"]
 mod bodies;
@@ -57,8 +57,8 @@ fn every_committed_input_passes_its_target_whole_cut_and_with_a_bit_changed() {
     }
 }
 
-/// Changes inputs at random, without a fuzzer's knowledge of the code that was reached. This is for machines that cannot build the fuzz
-/// targets. `CHANGES=1000000` does more.
+/// Mutates the corpus at random, without coverage guidance, for machines that cannot build the fuzz targets. Set
+/// `CHANGES=1000000` for a longer run.
 #[test]
 fn inputs_with_many_random_changes_pass_their_targets() {
     let changes: u32 = std::env::var("CHANGES").ok().map_or(300, |text| text.parse().unwrap());
@@ -89,14 +89,14 @@ fn inputs_with_many_random_changes_pass_their_targets() {
     }
 }
 
-/// The inputs reach the code that they are for. Otherwise the fuzzer would begin outside of it.
+/// The seeds parse successfully, so the fuzzer starts inside the code under test.
 #[test]
 fn the_committed_inputs_reach_what_they_are_for() {
     let read = |target: &str, name: &str| fs::read(seeds(target).join(name)).unwrap();
     for name in ["compact.png", "stored.png", "rewritten.png"] {
         assert!(unseal(&read("image", name), &cluster_key(), &limits()).is_ok(), "{name}");
     }
-    // Files that an earlier version sealed are read as directly as new ones.
+    // Files sealed by an earlier version use the same direct read path as new ones.
     for (name, form) in [("compact.png", SealForm::Compact), ("stored.png", SealForm::Stored)] {
         assert_eq!(inspect(&read("image", name), &limits()).unwrap().form, Some(form), "{name}");
     }
@@ -109,7 +109,7 @@ fn the_committed_inputs_reach_what_they_are_for() {
     }
 }
 
-/// `cargo test --test model fuzz_corpus -- --ignored` writes the inputs of `fuzz/seeds` anew, the same each time.
+/// Regenerates `fuzz/seeds` deterministically. Run with `cargo test --test model fuzz_corpus -- --ignored`.
 #[test]
 #[ignore = "writes into the source tree"]
 fn make_the_inputs() {
@@ -142,7 +142,7 @@ fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     ] {
         all.push(("frame", name, codec::encode(&frame).unwrap()));
     }
-    // A message whose vector claims an endless length.
+    // A message with a huge vector length prefix.
     all.push(("frame", "endless", vec![4, 1, 253, 255, 255, 255, 255, 255, 255, 255, 255]));
 
     let rights = (1..=3).map(|user| (UserId([user; 32]), u64::from(user))).collect();
@@ -175,7 +175,7 @@ fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         &encoded(&image::RgbImage::from_pixel(512, 8, image::Rgb([40; 3])).into(), image::ImageFormat::Png),
         &limits(),
     );
-    // Take a low cover, so that the inputs are small.
+    // Use a short cover to keep the seeds small.
     let cover = cover.unwrap();
     for (name, form) in [("compact.png", SealForm::Compact), ("stored.png", SealForm::Stored)] {
         let options = SealOptions { cover: cover.clone(), form, terms: terms.clone() };

@@ -1,5 +1,6 @@
-//! Checks the checkers of histories. Both, by commit index and by search, accept the answers of a correct store and find each planted
-//! fault. Otherwise a green run of `linearizability` or `raft_simulation` would prove nothing.
+//! Self-tests of the linearizability checkers. Both the commit-index checker and the search checker must accept a
+//! correct store's histories and detect every injected bug. Otherwise a passing `linearizability` or `raft_simulation`
+//! run would prove nothing.
 
 use std::time::Duration;
 
@@ -13,25 +14,25 @@ use sim::history::{Answer, Call, NEVER, NotLinearizable, Question, Told, by_inde
 
 const COUNTER: &str = "counter";
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// Microseconds between two entries of the log.
+/// Microseconds between log entries.
 const TICK: u64 = 100;
 
-/// The planted fault of a store.
+/// A bug injected into the simulated store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Nothing,
-    /// A read is answered from a state that was already replaced when the read began.
+    /// A read returns a state that was overwritten before the read started.
     StaleRead,
-    /// A decrement is done again later, as if its request id had been forgotten.
+    /// A decrement is applied a second time, as if deduplication had failed.
     DoubleDecrement,
-    /// A write is acknowledged, and then lost.
+    /// An acknowledged write is lost.
     LostWrite,
 }
 
 struct Shape {
     clients: usize,
     calls: usize,
-    /// The probability that a client does not learn the outcome of its write.
+    /// Probability that a write's outcome is unknown to its client.
     unknown: f64,
 }
 
@@ -39,14 +40,14 @@ const SMALL: Shape = Shape { clients: 4, calls: 60, unknown: 0.04 };
 
 struct Waiting {
     call: usize,
-    /// The tick in which the store does the call; `None` if the write is lost on its way.
+    /// The tick in which the store applies the call, or `None` if the request is lost.
     due: Option<u64>,
-    /// Whether the caller waits for the answer.
+    /// Whether the client receives the response.
     hears: bool,
 }
 
-/// Simulates a store whose log gets one entry in each tick, and returns what its callers see. The last call reads everything. `None` if
-/// there was no occasion for the fault.
+/// Simulates a store that commits one entry per tick, and returns the history seen by its clients. The last call lists
+/// all keys. Returns `None` if there was no opportunity to inject the bug.
 fn store(seed: u64, shape: &Shape, fault: Fault) -> Option<Vec<Call>> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut states = vec![Model::default()];
@@ -76,7 +77,7 @@ fn store(seed: u64, shape: &Shape, fault: Fault) -> Option<Vec<Call>> {
             let late = rng.random_range(1..if unknown { 20 } else { 4 });
             waiting.push(Waiting { call: calls.len(), due: arrives.then_some(commit + late), hears: !unknown });
             calls.push(Call { client, began, ended: NEVER, question, answer: None });
-            // A caller without an answer gives up after a while, and goes on as another client.
+            // A client without a response times out and continues as a new logical client.
             free_at[client] = if unknown { tick + 10 * TICK } else { NEVER };
         }
         let mut state = states.last().unwrap().clone();
@@ -106,8 +107,8 @@ fn store(seed: u64, shape: &Shape, fault: Fault) -> Option<Vec<Call>> {
                 }
             }
             if let (Fault::StaleRead, false, Question::Get(key)) = (fault, planted, question) {
-                // The state that was answered by then: answers take up to three entries. The version of a key only grows until the key is
-                // deleted, so no order explains a lower version of the same key.
+                // Pick a state whose response had arrived by then (responses take up to three entries). A key's version
+                // only grows until the key is deleted, so no ordering can explain a lower version.
                 let answered = (began / TICK).saturating_sub(4) as usize;
                 let making = |state: &Model| state.clone().answer(&Question::Get(key.clone()));
                 let Told::Found(now) = making(&states[answered]) else { continue };
@@ -173,7 +174,7 @@ fn both(calls: &[Call]) -> [Result<(), NotLinearizable>; 2] {
     [by_index::check(calls).map(drop), by_search::check(calls)]
 }
 
-/// Both checks accept the answers of a correct store, even if some callers never learn the outcome of their writes.
+/// Both checkers accept a correct store's histories, including writes with unknown outcomes.
 #[test]
 fn what_a_true_store_answers_passes() {
     let mut unknown_done = 0;
@@ -186,13 +187,13 @@ fn what_a_true_store_answers_passes() {
     assert!(unknown_done > 100, "the histories hardly had an unknown outcome that shows: {unknown_done}");
 }
 
-/// Both checks find a stale read, a double decrement and a lost write in every history that has one.
+/// Both checkers detect every stale read, double decrement and lost write.
 #[test]
 fn planted_faults_are_caught() {
     for fault in [Fault::StaleRead, Fault::DoubleDecrement, Fault::LostWrite] {
         let mut histories = 0;
         for seed in 0..200 {
-            // No unknown outcomes here: such a write could happen to explain the fault.
+            // Disable unknown outcomes, since such a write could happen to explain the anomaly.
             let Some(calls) = store(seed, &Shape { unknown: 0.0, ..SMALL }, fault) else { continue };
             histories += 1;
             for (check, result) in ["by index", "by search"].iter().zip(both(&calls)) {
@@ -203,7 +204,7 @@ fn planted_faults_are_caught() {
     }
 }
 
-/// Long histories are checked quickly, with and without unknown outcomes, and a fault among 10,000 calls is found.
+/// Long histories are checked quickly, with or without unknown outcomes, and one bug among 10,000 calls is detected.
 #[test]
 fn ten_thousand_calls_are_checked_in_milliseconds() {
     let shape = Shape { clients: 50, calls: 10_000, unknown: 0.005 };
@@ -214,7 +215,7 @@ fn ten_thousand_calls_are_checked_in_milliseconds() {
         by_index::check(&calls).unwrap();
         time::now().since(start)
     };
-    // Take the best time of several: the machine may be busy.
+    // Take the best of several runs, in case the machine is loaded.
     let took = (0..10).map(|_| once()).min().unwrap();
     println!("{took:?} for {summary:?}");
     assert!(took < Duration::from_millis(500), "{took:?}");
@@ -230,7 +231,8 @@ fn call(began: u64, ended: u64, question: Question, answer: Option<(u64, u64, To
     Call { client: 0, began, ended, question, answer }
 }
 
-/// A write of unknown outcome may take effect at once, late or never. It may not take effect before its call, twice or in part.
+/// A write with an unknown outcome may take effect immediately, late or never, but not before its invocation, twice or
+/// partially.
 #[test]
 fn a_write_of_unknown_outcome_is_done_once_or_not() {
     let key = Bytes::from("k");
@@ -276,8 +278,9 @@ fn a_write_of_unknown_outcome_is_done_once_or_not() {
     }
 }
 
-/// Two of three nodes are killed, and fifty callers give up at once. A third of their writes were done, in some order. The promise: the
-/// check finds that order or an equivalent one, and does not accept one write more than the callers asked for.
+/// Models two of three nodes crashing: 50 clients time out together, and a third of their writes were applied in some
+/// order. The checker must find that order or an equivalent one, and must reject a history with an extra write that no
+/// client issued.
 #[test]
 fn many_writes_of_unknown_outcome_at_once_are_placed() {
     for seed in 0..testkit::from_environment("HISTORY_SEEDS", 3) {
@@ -288,7 +291,8 @@ fn many_writes_of_unknown_outcome_at_once_are_placed() {
     }
 }
 
-/// Returns calls of which fifty were given up at once. The second history has the answers of a store that did one more write among them.
+/// Returns two histories in which 50 calls time out together. In the second, the store also applied a write that no
+/// client issued.
 fn given_up_at_once(seed: u64) -> (Vec<Call>, Vec<Call>) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let writes: Vec<_> = (0..50).map(|caller| busy_write(&mut rng, caller)).collect();
@@ -320,7 +324,7 @@ fn given_up_at_once(seed: u64) -> (Vec<Call>, Vec<Call>) {
     (history(None), history(Some(vec![nobodys])))
 }
 
-/// The writes of the callers in `linearizability`.
+/// Generates a write with the same distribution as the clients in `linearizability`.
 fn busy_write(rng: &mut SmallRng, caller: usize) -> Vec<KvOperation> {
     let key = Bytes::from(format!("k{}", rng.random_range(0..8)));
     let value = Bytes::from(format!("{caller}-0"));

@@ -1,4 +1,4 @@
-//! Tests without a running cluster: the simulator, the model checker, crash points, released formats and import rules.
+//! Tests that need no running cluster: simulation, model checking, crash points, released formats and import rules.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 

@@ -1,15 +1,17 @@
-//! Raft on a deterministic runtime: the same seed gives the same run.
+//! Deterministic simulation of Raft: the same seed always produces the same run.
 //!
-//! Real parts are the Raft library and, of this project, `raft::group` (campaigns, hand-over, proposals), `raft::network` (requests as
-//! bytes, snapshots in chunks) and the state machine. Simulated parts are the clock and the scheduler, the transport (delay, loss, one-way
-//! cuts, closed ports) and the disk (late syncs, crashes that lose what was not synced).
+//! The Raft library, `raft::group` (campaigns, leadership transfer, proposals), `raft::network` (request encoding,
+//! chunked snapshots) and the state machine are real. The clock, scheduler, transport (delay, loss, one-way partitions,
+//! closed ports) and disk (slow fsyncs, loss of unsynced data on crash) are simulated.
 //!
-//! Members are added and removed, and lose their disks, by the rules of `core::membership`. A stand-in for the election core nominates the
-//! node with the longest log among the running ones. Besides, any node campaigns at random, even on false agreements, because Raft must
-//! stay safe whatever is nominated. Meanwhile callers write and read the ledger. Afterwards their history is checked, by search and by
-//! commit index. The promises of Raft and of the ledger have names: see `sim::invariants`.
+//! Members are added, removed and wiped according to the rules of `core::membership`. A stub election core nominates
+//! the running node with the longest log. In addition, nodes campaign at random, even on false failure agreements,
+//! because Raft must be safe regardless of who is nominated. Meanwhile, clients read and write the ledger, and their
+//! history is then checked for linearizability, both by search and by commit index. See `sim::invariants` for the Raft
+//! and ledger invariants.
 //!
-//! `RAFT_SIMULATION_SEED=17 cargo test --test model raft_simulation` repeats one seed. `RAFT_SIMULATION_COUNT=1000` runs more seeds.
+//! `RAFT_SIMULATION_SEED=17 cargo test --test model raft_simulation` replays one seed. `RAFT_SIMULATION_COUNT=1000`
+//! runs more seeds.
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -28,18 +30,18 @@ use sim::raft_cluster::{NODES, SLOTS, World, member, members};
 
 const TICK: Duration = Duration::from_millis(5);
 const CHAOS_TICKS: u64 = 800;
-/// How long the healed cluster may take until it has committed again everywhere.
+/// Maximum number of ticks for the healed cluster to commit on all nodes again.
 const HEAL_TICKS: u64 = 2_000;
 
-/// The figures of a run.
+/// Statistics of one run.
 #[derive(Debug, PartialEq)]
 struct Run {
     trace: u64,
     acknowledged: usize,
     terms: u64,
-    /// How many changes of the membership were done.
+    /// Number of completed membership changes.
     changes: usize,
-    /// The number of calls of the ledger, of those without an answer, and of writes of unknown outcome that were done after all.
+    /// Numbers of ledger calls: in total, with an unknown outcome, and with an unknown outcome but applied.
     calls: usize,
     unknown: usize,
     unknown_done: usize,
@@ -117,7 +119,7 @@ async fn run(world: World, fault: Fault) -> Result<(u64, Callers), Violation> {
     Err(Violation::new(Invariant::Progress, seen))
 }
 
-/// Does something at random to the cluster, or nothing.
+/// Injects a random fault or membership change, or does nothing.
 async fn disturb(world: &World) {
     let (dice, index, coin) =
         world.random(|rng| (rng.random_range(0..1_000), rng.random_range(0..SLOTS), rng.random_bool(0.5)));
@@ -130,7 +132,7 @@ async fn disturb(world: &World) {
         50..60 => world.heal_network(),
         60..64 => world.set_loss(0.1),
         64..70 => world.set_loss(0.0),
-        // A false agreement: the leader is alive, or the agreement is about another term.
+        // A false failure agreement: the leader is alive, or the agreement refers to another term.
         70..80 => world.campaign(index, Campaign::AgreedDeath, world.known_leadership((index + 1) % SLOTS)),
         80..95 => world.campaign(index, Campaign::PreVote, None),
         95..105 => {
@@ -153,15 +155,16 @@ async fn disturb(world: &World) {
     }
 }
 
-/// Stands in for the election core: now and then nominates the node with the longest log, among the running nodes that do not lead.
+/// Stub election core: occasionally nominates the running non-leader with the longest log.
 fn nominate(world: &World) {
     let (now, agreed, rarely) = world.random(|rng| (rng.random_bool(0.1), rng.random_bool(0.5), rng.random_bool(0.5)));
     let leader = world.leader();
     if !now || leader.is_some() && !rarely {
         return;
     }
-    // A leader ignores a request to campaign. One whose hand-over has failed still leads and refuses every write, and its followers do not
-    // learn that. Only another node can end this, when the lease has run out, as after any silence of Raft.
+    // A leader ignores campaign requests. After a failed transfer it remains leader but rejects all writes, which its
+    // followers cannot detect. Only another node's campaign after the lease expires resolves this, as with any
+    // unresponsive Raft leader.
     let candidates =
         (0..SLOTS).filter(|index| world.is_voter(*index) && leader.is_none_or(|(leader, _)| leader != *index));
     let Some(nominee) = candidates.max_by_key(|index| world.last_log(*index)) else { return };
@@ -226,7 +229,7 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
-/// The checks can fail: they find a disk that loses what it has reported as synced.
+/// Self-test: the invariant checks detect a disk that loses data after reporting it as synced.
 #[test]
 fn a_lying_disk_is_caught() {
     let found = (0..40).find_map(|seed| {
@@ -236,7 +239,7 @@ fn a_lying_disk_is_caught() {
     println!("{}", found.expect("no seed showed the loss"));
 }
 
-/// The histories can show a fault: reads that ask no majority, and requests that are repeated with another id.
+/// Self-test: the history checks detect reads that skip the quorum and retries that use a new request ID.
 #[test]
 fn stale_reads_and_forgotten_ids_are_caught() {
     for fault in [Fault::StaleReads, Fault::ForgottenIds] {
@@ -246,8 +249,8 @@ fn stale_reads_and_forgotten_ids_are_caught() {
     }
 }
 
-/// A leader whose disk stalls can still hand over the lead. The others go on, and nothing is lost when the disk works again. Meanwhile the
-/// old leader's Raft hangs, but its election gets an answer in time.
+/// A leader with a stalled disk can still transfer leadership. The other nodes make progress, and nothing is lost when
+/// the disk recovers. Meanwhile the old leader's Raft is blocked, but calls from its election core time out promptly.
 #[test]
 fn a_leader_whose_disk_stalls_can_hand_over() {
     for seed in 0..from_environment("SEEDS").unwrap_or(4) {
@@ -261,7 +264,7 @@ async fn stall(world: World) -> Result<(), Violation> {
     commits(&world, &mut number).await?;
 
     world.set_stalled(0, true);
-    // Some entries are on their way to the stalled disk.
+    // Queue some entries for the stalled disk.
     for _ in 0..20 {
         number += 1;
         world.propose(0, number);
@@ -269,7 +272,7 @@ async fn stall(world: World) -> Result<(), Violation> {
     }
     first.hand_over(member(1)).await.map_err(no_progress)?;
     let mut ticks = 0;
-    // The old leader cannot even record that it no longer leads: its vote waits for its disk.
+    // The old leader cannot even record that it stepped down, because its vote is blocked on the disk.
     while world.leader().is_none_or(|(leader, _)| leader != 1) {
         ticks += 1;
         if ticks > 40 {
@@ -289,20 +292,21 @@ async fn stall(world: World) -> Result<(), Violation> {
     ends_well(&world).await
 }
 
-/// Why a leader does not reach a follower.
+/// The reason a leader cannot reach a follower.
 #[derive(Clone, Copy, Debug)]
 enum Absence {
     NeverStarted,
-    /// The node does not run, or is on standby: its port is closed.
+    /// The node is down or in standby, so its port is closed.
     Killed,
-    /// The node's link is cut, or it simulates a failure: the port takes requests and never answers.
+    /// The node is partitioned or simulating a failure, so its port accepts requests but never responds.
     CutOff,
-    /// The leader itself hears no majority and sends no appends.
+    /// The leader has lost contact with the majority and sends no appends.
     LeaderIsSilent,
 }
 
-/// A leader that tries again without a pause would keep a core busy while a follower is away. So this test counts the leader's requests.
-/// Where there are none, as when the leader is silent, the simulated runtime panics at a task that never waits.
+/// Retrying without backoff would spin a CPU core while a follower is unreachable, so this test counts the leader's
+/// requests. If the leader sends none, a busy loop is still caught: the simulated runtime panics on a task that never
+/// yields.
 #[test]
 fn who_is_away_is_asked_seldom_and_caught_up_at_once() {
     for absence in [Absence::LeaderIsSilent, Absence::NeverStarted, Absence::Killed, Absence::CutOff] {
@@ -338,14 +342,14 @@ async fn stay_away(world: World, absence: Absence) -> Result<(), Violation> {
         Absence::CutOff => world.heal_network(),
         Absence::LeaderIsSilent => first.set_silent(false),
     }
-    // The leader still waits for an answer over the cut link, for at most a second.
+    // A request sent during the partition may take up to one second to time out.
     let in_time = if let Absence::CutOff = absence { 1_200 } else { 200 };
     SimRuntime::sleep(Duration::from_millis(in_time)).await;
     assert_eq!(world.last_log(follower), world.last_log(leader));
     ends_well(&world).await
 }
 
-/// Runs a story in a world with honest disks. It must end without a violation.
+/// Runs a scenario with reliable disks and panics on any violation.
 fn plays<F: Future<Output = Result<(), Violation>>>(seed: u64, story: impl FnOnce(World) -> F) {
     let world = World::new(seed, Honesty::Honest);
     let told = SimRuntime::with_seed(seed).block_on(async {
@@ -355,12 +359,12 @@ fn plays<F: Future<Output = Result<(), Violation>>>(seed: u64, story: impl FnOnc
     told.unwrap_or_else(|seen| panic!("seed {seed}: {seen}"));
 }
 
-/// Starts the first nodes, and begins the cluster at the first of them. Returns that node's group.
+/// Starts the initial members and bootstraps the cluster on the first one. Returns that node's group.
 async fn begin(world: &World) -> Result<Group<SimRuntime>, Violation> {
     begin_with(world, NODES).await
 }
 
-/// Like [`begin`], but starts only this many nodes. The others are members, too.
+/// Like [`begin`], but starts only `started` nodes. The others are still members.
 async fn begin_with(world: &World, started: usize) -> Result<Group<SimRuntime>, Violation> {
     for index in 0..started {
         world.start(index).await;
@@ -370,7 +374,7 @@ async fn begin_with(world: &World, started: usize) -> Result<Group<SimRuntime>, 
     Ok(first)
 }
 
-/// Waits until all nodes have everything.
+/// Waits until all nodes have converged.
 async fn ends_well(world: &World) -> Result<(), Violation> {
     for _ in 0..HEAL_TICKS {
         SimRuntime::sleep(TICK).await;
@@ -382,7 +386,7 @@ async fn ends_well(world: &World) -> Result<(), Violation> {
     world.check_end()
 }
 
-/// Proposes commands until some are acknowledged.
+/// Proposes commands until more than ten are acknowledged.
 async fn commits(world: &World, number: &mut u64) -> Result<(), Violation> {
     let before = world.acknowledged().len();
     for _ in 0..HEAL_TICKS {

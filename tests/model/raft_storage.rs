@@ -1,4 +1,5 @@
-//! Raft's directory after a real kill. A process is ended by SIGKILL while it commits, and everything that it acknowledged is there.
+//! Raft storage tests on a real disk, including that acknowledged entries survive a SIGKILL in the middle of
+//! committing.
 #![expect(clippy::disallowed_methods, reason = "deadlines of tests are real time")]
 
 use std::io::{BufRead, BufReader};
@@ -43,7 +44,7 @@ fn settings(member: MemberId, directory: PathBuf) -> RaftSettings {
     settings
 }
 
-/// Opens the node, and waits until it leads its cluster of one.
+/// Opens a single-node cluster and waits until the node is leader.
 async fn lead(data: &DataDir) -> RaftNode {
     testkit::single_raft::lead(settings(data.member(), data.raft())).await
 }
@@ -52,7 +53,7 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-/// This is not a test, but the process that is killed. It prints each number after it is acknowledged.
+/// Not a test, but the entry point of the subprocess that gets killed. Prints each marker once it is acknowledged.
 #[test]
 fn the_process_that_is_killed() {
     let Ok(directory) = std::env::var(DIRECTORY) else { return };
@@ -73,7 +74,7 @@ fn what_was_acknowledged_survives_a_kill() {
     let directory = root.path().join("node-1");
     let mut cluster_id = None;
     let mut term = Term(0);
-    // After 9, 60 and 150 acknowledgements the process is before its first snapshot, after it, and has purged its log.
+    // Kill the process before its first snapshot (9 acknowledgments), after it (60), and after a log purge (150).
     for acknowledgements in [9, 60, 150, 3] {
         let mut process = Process::new(std::env::current_exe().unwrap())
             .args([&*full_name(module_path!(), "the_process_that_is_killed"), "--exact", "--nocapture"])
@@ -102,7 +103,7 @@ fn what_was_acknowledged_survives_a_kill() {
             assert!(now > term, "a leader that comes back stands for election again");
             term = now;
             assert_eq!(*cluster_id.get_or_insert(raft.cluster_id()), raft.cluster_id());
-            // The next process begins to count after this number.
+            // The next process continues counting from this marker.
             raft.group().propose(record(upto)).await.unwrap();
             raft.shutdown().await;
         });
@@ -116,7 +117,7 @@ fn a_damaged_snapshot_is_refused_by_name() {
     runtime().block_on(async {
         let data = DataDir::open(root.path(), NodeId(1)).unwrap();
         let raft = lead(&data).await;
-        // These commands are enough for one snapshot. If a second one were still being made, it would replace the damaged one.
+        // Write enough for exactly one snapshot. A second one in progress could overwrite the corrupted file.
         for number in 0..60 {
             raft.group().propose(record(number)).await.unwrap();
         }
@@ -136,7 +137,7 @@ fn a_damaged_snapshot_is_refused_by_name() {
     });
 }
 
-/// The shortest timings that a configuration may have work, although the library gets only half of them.
+/// The minimum timings allowed by the configuration are valid, even though they are halved for the Raft library.
 #[test]
 fn the_shortest_timings_run() {
     let root = tempfile::tempdir().unwrap();
@@ -149,7 +150,7 @@ fn the_shortest_timings_run() {
     });
 }
 
-/// The size of all files below a directory, in bytes. Files may be deleted in the meantime.
+/// Returns the total size in bytes of the files under `directory`, tolerating concurrent deletions.
 fn size_of(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).unwrap().filter_map(Result::ok);
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
@@ -162,8 +163,8 @@ fn size_of(directory: &Path) -> u64 {
 
 const MIB: u64 = 1 << 20;
 
-/// Writes `count` values of `size` bytes to eight keys, `at_once` at a time. Returns the largest size of the directory in the meantime. If
-/// the disk is slow with a snapshot and the directory grows too large, waits until that ends before it writes more.
+/// Writes `count` values of `size` bytes to eight keys, `at_once` at a time, and returns the peak directory size. If a
+/// slow snapshot lets the directory grow too large, pauses until it shrinks.
 async fn put(raft: &RaftNode, directory: &Path, count: usize, size: usize, at_once: usize) -> u64 {
     let (mut most, mut times_late) = (0, 0);
     for first in (0..count).step_by(at_once) {
@@ -177,14 +178,14 @@ async fn put(raft: &RaftNode, directory: &Path, count: usize, size: usize, at_on
         let now = size_of(directory);
         (most, times_late) = (most.max(now), times_late + usize::from(now >= 48 * MIB));
         wait_for("less than 48 MiB are on disk", async || (size_of(directory) < 48 * MIB).then_some(())).await;
-        // Data that is written while a snapshot is made counts, too, so write at most 100 MB per second.
+        // Data written during a snapshot also counts, so throttle to 100 MB/s.
         tokio::time::sleep(Duration::from_millis((at_once * size / 100_000) as u64)).await;
     }
     assert!(times_late <= 3, "snapshots are made only while nobody writes: {times_late} times too much was on disk");
     most
 }
 
-/// The disk holds the log up to its limit and two snapshots, however much is written, and in whatever sizes.
+/// Disk usage is bounded by the log limit plus two snapshots, regardless of the number and size of writes.
 #[test]
 fn disk_use_stays_bounded_by_the_size_of_the_log() {
     let root = tempfile::tempdir().unwrap();
@@ -197,10 +198,10 @@ fn disk_use_stays_bounded_by_the_size_of_the_log() {
         settings.segment_bytes = 256 << 10;
         settings.waiting_writes = 1024;
         let raft = testkit::single_raft::lead(settings).await;
-        // With eight keys the state has 8 MiB, which is the limit of the log, too. There may also be two snapshots, and what is written
-        // while one is made.
+        // Eight keys make the state 8 MiB, which is then also the log limit. On top of that come up to two snapshots
+        // and any data written during a snapshot.
         let large = put(&raft, &data.raft(), 150, MIB as usize, 1).await;
-        // The state also keeps the answers to requests: 60,000 of them.
+        // The state also holds deduplication entries for these 60,000 requests.
         let small = put(&raft, &data.raft(), 60_000, 200, 200).await;
         println!("the most on disk: {} KiB with values of 1 MiB, {} KiB with small ones", large >> 10, small >> 10);
         let log = data.raft().join("log");
@@ -209,7 +210,7 @@ fn disk_use_stays_bounded_by_the_size_of_the_log() {
     });
 }
 
-/// Expired keys give up their space as fast as entries are committed, without any write.
+/// Expired keys are evicted as fast as entries can be committed, without any client write.
 #[test]
 fn keys_that_are_due_leave_at_once_however_many() {
     const BATCHES: usize = 20;
@@ -241,7 +242,7 @@ fn keys_that_are_due_leave_at_once_however_many() {
     });
 }
 
-/// A log that hardly grows is still replaced by a snapshot after some time.
+/// A log that barely grows is still compacted into a snapshot after a time limit.
 #[test]
 fn an_old_log_is_folded_into_a_snapshot() {
     let root = tempfile::tempdir().unwrap();

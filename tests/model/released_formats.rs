@@ -1,7 +1,8 @@
-//! The formats of a released level never change, whether they are sent, logged or stored.
+//! Compatibility tests: the wire, log and snapshot formats of a released cluster version never change.
 //!
-//! `levels/7` and `levels/8` hold what releases 0.1.0 and 0.2.0 wrote: a node's log with every ledger command, a backup taken at the end
-//! of that log, and the serde formats of all types. Never edit or regenerate these files. Each release with a new level adds a directory.
+//! `levels/7` and `levels/8` hold fixtures written by releases 0.1.0 and 0.2.0: a node's log containing every ledger
+//! command, a backup taken at the end of that log, and the serde formats of all types. Never edit or regenerate these
+//! files. Each release with a new cluster version adds a directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -33,7 +34,8 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_reflection::{Samples, Tracer, TracerConfig};
 
-/// Each released level, the length of its log, and the output of `client hash` at the end of that log.
+/// Each released cluster version, the length of its fixture log, and the output of `client hash` at the end of that
+/// log.
 const RELEASED: [(u16, u64, &str); 2] = [
     (7, 50, "1616a1060fb5048d01656ce7d98f6ca75da84ec42e7ad54cc8bd30ce0c5ebe2e"),
     (8, 45, "262aeab0f8b86883ddda37a17eb162e9864ab6c8dfcd39d145c50b06cb2f6548"),
@@ -75,7 +77,8 @@ async fn logs_and_backups_of_released_levels_are_read() {
     }
 }
 
-/// Nodes of a new release may have another version of the Raft library. The released ones must still understand their messages.
+/// A new release may use a different version of the Raft library, but released nodes must still be able to decode its
+/// messages.
 #[test]
 fn raft_messages_keep_their_released_encoding() {
     let member = |node| MemberId { node: NodeId(node), incarnation: Incarnation(300 + u64::from(node)) };
@@ -120,14 +123,14 @@ fn encoded<T: Serialize>(value: &T) -> String {
     hexadecimal(&codec::encode(value).unwrap())
 }
 
-/// The forms of types as `serde` shows them, by type name.
+/// The `serde` format of each type, keyed by type name.
 type Forms = BTreeMap<String, Value>;
 
 macro_rules! forms_of {
     ($($type:ty),+ $(,)?) => {{
         let mut tracer = Tracer::new(TracerConfig::default().record_samples_for_structs(true));
         let mut samples = Samples::new();
-        // The tracer would make a vote for no member, which is not valid.
+        // Supply a sample, because the tracer would otherwise build an invalid vote with no member.
         tracer.trace_value(&mut samples, &Vote::new(3, MemberId::from(2))).unwrap();
         $(tracer.trace_type::<$type>(&samples).unwrap();)+
         let registry = tracer.registry_unchecked();
@@ -135,8 +138,9 @@ macro_rules! forms_of {
     }};
 }
 
-/// The types are in several lists, because a list has only one form for each name, and some types share a name. Enums come before the types
-/// that hold them, so that the tracer sees all their variants. `WRITE_FORMS=LEVEL` writes the lists of a new level.
+/// Types are traced in several groups, because a registry holds one format per name and some types share a name. Enums
+/// precede the types that contain them, so that the tracer sees all their variants. `WRITE_FORMS=LEVEL` writes the
+/// fixtures for a new cluster version.
 #[test]
 fn no_form_of_a_released_level_changes() {
     let messages = forms_of!(
@@ -232,7 +236,7 @@ fn no_form_of_a_released_level_changes() {
     assert!(wrong.is_empty(), "{advice}:\n{}", wrong.join("\n"));
 }
 
-/// Whether a form has stayed the same. An enum may gain variants, with new numbers.
+/// Returns whether a format is unchanged, allowing enums to gain variants with new indexes.
 fn keeps(was: &Value, is: &Value) -> bool {
     match (was.get("ENUM").and_then(Value::as_object), is.get("ENUM")) {
         (Some(variants), Some(now)) => variants.iter().all(|(number, variant)| now.get(number) == Some(variant)),

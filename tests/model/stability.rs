@@ -1,4 +1,5 @@
-//! Faults that must cause no election, or exactly one. These tests watch the cluster for seconds of virtual time.
+//! Stability tests: faults that must cause no election, or exactly one. Each test observes the cluster for seconds of
+//! virtual time.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -27,9 +28,9 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 struct Conditions {
     /// Added to every message.
     latency: Duration,
-    /// Added to every vote response, like a slow sync of the vote. Pre-votes are not synced.
+    /// Added to every vote response, to model a slow fsync. Pre-votes are not synced.
     vote_latency: Duration,
-    /// The node whose Raft requests are lost, while its heartbeats arrive.
+    /// A node whose Raft requests are dropped while its heartbeats are still delivered.
     raft_lost_from: Option<usize>,
 }
 
@@ -55,7 +56,7 @@ impl Post for Network {
 struct Scenario {
     stage: Stage,
     network: Arc<Network>,
-    /// How often any node has given up on the coordinator.
+    /// Number of times any node has declared the coordinator lost.
     coordinator_losses: Arc<AtomicUsize>,
     first: Leadership,
     leader: usize,
@@ -91,7 +92,7 @@ impl Scenario {
         }
     }
 
-    /// Asserts for `duration` that no node starts a new term, and that these nodes keep the first coordinator.
+    /// Asserts that for `duration` no node starts a new term and `nodes` keep the initial coordinator.
     async fn assert_stable(&self, nodes: &[usize], duration: Duration) {
         let end = now() + duration;
         while now() < end {
@@ -104,7 +105,7 @@ impl Scenario {
         }
     }
 
-    /// Asserts for longer than all timeouts that these nodes name no coordinator.
+    /// Asserts that `nodes` report no coordinator for longer than any timeout.
     async fn assert_no_coordinator(&self, nodes: &[usize]) {
         self.assert_stable(&[], SETTLE_TIME).await;
         let end = now() + ALL_TIMEOUTS;
@@ -156,7 +157,8 @@ fn a_returning_node_never_raises_the_term() {
     });
 }
 
-/// A nominee repeats its pre-vote every few tens of milliseconds. A repetition must not supersede votes that are still being synced.
+/// A nominee retries its pre-vote every few tens of milliseconds. A retry must not supersede votes that are still being
+/// synced.
 #[test]
 fn slow_votes_do_not_turn_one_election_into_several() {
     Scenario::run(4, async |scenario| {
@@ -166,7 +168,7 @@ fn slow_votes_do_not_turn_one_election_into_several() {
     });
 }
 
-/// Invariant 12, for a follower whose outgoing links, incoming links, or link to the coordinator are cut.
+/// Invariant 12, with a follower whose outbound links, inbound links or link to the coordinator are cut.
 #[test]
 fn one_followers_broken_links_do_not_depose_the_coordinator() {
     Scenario::run(1, async |scenario| {

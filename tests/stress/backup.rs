@@ -1,4 +1,4 @@
-//! Recovery when most disks are lost: from a backup, or from the one disk that is left.
+//! Disaster recovery after losing a majority of disks: from a backup, or from the one surviving disk.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use image_cloud_base::protocol::backup;
 use testkit::users::{Person, header_of};
 use testkit::{PATIENT, TestCluster, picture, wait_for};
 
-/// Runs `cloud-node` for this cluster. Returns exit code, stdout and stderr.
+/// Runs `cloud-node` for this cluster and returns its exit code, stdout and stderr.
 fn cloud_node(cluster: &TestCluster, arguments: &str) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
     command.current_dir(cluster.directory()).args(arguments.split_whitespace()).args(["--config", "cluster.toml"]);
@@ -25,7 +25,7 @@ fn refused(cluster: &TestCluster, arguments: &str, code: i32, words: &str) {
     assert!(found == code && stderr.contains(words), "{arguments}: {found}: {stderr}");
 }
 
-/// The promise: if only the backup and the cluster's keys are left, everything is as it was when the backup was made.
+/// A backup and the cluster keys are enough to restore the state as of the backup.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_comes_back_from_its_backup() {
     let _shared = testkit::MACHINE.read().await;
@@ -53,11 +53,11 @@ async fn a_cluster_comes_back_from_its_backup() {
     );
     let piped = cluster.client_command("backup -").output().await.unwrap();
     assert_eq!(backup::read(&piped.stdout).unwrap().0.cluster, alice.cluster);
-    // These changes after the backup are undone.
+    // The restore rolls back these later changes.
     bob.view(&cluster, &sealed).await.unwrap();
     cluster.done("set color red").await;
 
-    // Commands that would do harm are refused, and change nothing.
+    // Unsafe restores are rejected and have no effect.
     let elsewhere = "restore saved.icb 1 --data empty --secrets data/cluster";
     refused(&cluster, elsewhere, 1, &format!("node 2 answers at {}", cluster.url(2)));
     (1..=3).for_each(|id| cluster.kill(id));
@@ -88,7 +88,7 @@ async fn a_cluster_comes_back_from_its_backup() {
     assert_eq!(code, 0, "{stderr}");
     assert!(said.contains("views that were spent since are there again"), "{said}");
     assert!(said.contains(&format!("client members add 2 {}", cluster.http_address(2))), "{said}");
-    // Restoring a second node would make a second cluster.
+    // Restoring a second node would create a second cluster.
     refused(&cluster, "restore saved.icb 2", 1, "not older than the backup, that of node 1");
     cluster.spawn(1);
     cluster.settled().await;
@@ -96,7 +96,7 @@ async fn a_cluster_comes_back_from_its_backup() {
     assert_eq!(bob.look(&cluster, &header_of(&sealed)).await.unwrap().right.unwrap().left, 2);
     assert_eq!(bob.view(&cluster, &sealed).await.unwrap(), original);
 
-    // A node with an old disk learns that it is no longer a member.
+    // A node started from an old disk detects that it is no longer a member.
     fs::rename(here.join("old/node-3"), here.join("data/node-3")).unwrap();
     cluster.spawn(3);
     assert_eq!(cluster.ended(3).await.code(), Some(5), "{}", cluster.log(3));
@@ -108,8 +108,8 @@ async fn a_cluster_comes_back_from_its_backup() {
     cluster.replicas_are_equal(&[1, 2]).await;
 }
 
-/// Two of three disks are lost. The third has every write that was confirmed while only two nodes ran, even if it did not know of the
-/// confirmation.
+/// Two of three disks are lost. The survivor has every write that was committed while only two nodes were running, even
+/// those it did not know were committed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_goes_on_from_the_disk_that_is_left() {
     let _shared = testkit::MACHINE.read().await;
@@ -129,7 +129,7 @@ async fn a_cluster_goes_on_from_the_disk_that_is_left() {
     refused(&cluster, &format!("rescue {left} --yes"), 1, "it is a majority: `cloud-node up` starts them");
     cluster.wipe(leader);
     cluster.wipe(dead);
-    // A node with an empty disk is no other cluster, so it does not prevent the rescue.
+    // A node with an empty disk does not belong to another cluster, so it does not block the rescue.
     cluster.spawn(dead);
     cluster.status_of(dead).await;
 

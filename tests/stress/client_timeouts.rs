@@ -1,4 +1,5 @@
-//! A client waits for as long as it was told to, if the cluster can still come to an answer. If it cannot, the client gives up at once.
+//! Client timeout tests: a client waits up to its timeout while the cluster can still respond, and fails fast
+//! otherwise.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use image_cloud_base::time::now;
 use rustix::process::Signal;
 use testkit::{TestCluster, wait_for};
 
-/// Scripts start the nodes and register a user at once. If a node was forgotten, the client names it.
+/// Scripts start the nodes and register a user immediately. The client waits for the cluster to form and names any
+/// missing node.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_comes_before_the_cluster_has_begun_is_told_what_it_waits_for() {
     let _shared = testkit::MACHINE.read().await;
@@ -36,8 +38,8 @@ async fn who_comes_before_the_cluster_has_begun_is_told_what_it_waits_for() {
     }
 }
 
-/// Raft's own elections, with timeouts of three to six seconds. So there is no leader for more than a second, although two of three nodes
-/// run.
+/// Uses Raft's native elections with timeouts of three to six seconds, so there is no leader for over a second although
+/// two of three nodes are running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_election_is_waited_for_and_a_lost_majority_is_not() {
     let _shared = testkit::MACHINE.read().await;
@@ -61,8 +63,8 @@ async fn a_long_election_is_waited_for_and_a_lost_majority_is_not() {
     assert!(took < Duration::from_secs(20), "it took {took:?} to say that there is no quorum");
 }
 
-/// `timeout` signals its command twice within a moment. That counts as one signal, and the node finishes its jobs. A later signal counts as
-/// a second one.
+/// `timeout` signals its command twice in quick succession. The node treats that as one signal and drains its jobs. A
+/// later signal counts as a second one.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_signals_within_a_moment_are_one() {
     let _shared = testkit::MACHINE.read().await;

@@ -1,5 +1,5 @@
-//! One node's wall clock is a month ahead for a while. No user loses a right or is shut out, and the leader reports the clock. The clock is
-//! set at the system's boundary (`crates/testkit/src/interposer/`).
+//! Clock skew test: one node's wall clock temporarily jumps a month ahead. No user loses rights or access, and the
+//! leader reports the skew. The clock is faked by the interposer (`crates/testkit/src/interposer/`).
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,7 +15,7 @@ use testkit::{TestCluster, picture, wait_for};
 const DAY_S: u64 = 24 * 3600;
 const MONTH_S: u64 = 30 * DAY_S;
 
-/// Starts a node whose clock can be set with [`set_clock`].
+/// Starts a node whose clock offset can be changed with [`set_clock`].
 fn spawn(cluster: &mut TestCluster, node: u16) {
     let ahead = cluster.directory().join(format!("clock-{node}"));
     fs::write(&ahead, 0_u64.to_ne_bytes()).unwrap();
@@ -27,7 +27,7 @@ fn set_clock(cluster: &TestCluster, node: u16, ahead_s: u64) {
     file.write_all_at(&ahead_s.to_ne_bytes(), 0).unwrap();
 }
 
-/// Waits until the leader reports exactly these wrong clocks. Returns the leader.
+/// Waits until the leader reports exactly these clock warnings, and returns the leader.
 async fn leader_says(cluster: &TestCluster, words: &[&str]) -> u16 {
     wait_for(&format!("the leader says {words:?}"), async || {
         let leader = cluster.settled().await.node.0;
@@ -37,8 +37,8 @@ async fn leader_says(cluster: &TestCluster, words: &[&str]) -> u16 {
     .await
 }
 
-/// Checks at every node that alice can give rights for a week, that bob can use them, and that a request which is signed a month ahead is
-/// refused.
+/// Asserts on every node that Alice can grant rights for a week, that Bob can use them, and that a request timestamped
+/// a month ahead is rejected.
 async fn all_is_well(cluster: &TestCluster, alice: &Person, bob: &Person, sealed_before: &[u8]) {
     let (original, now) = (picture(1), unix_millis());
     let rights = format!("&to=bob%3D1&expires={}", now + 7 * DAY_S * 1000);
@@ -71,7 +71,7 @@ async fn one_wrong_clock_changes_no_right_and_is_named() {
     assert!(cluster.client("status").await.1.contains(&words));
     all_is_well(&cluster, &alice, &bob, &sealed).await;
 
-    // The same while another node leads, and the one with the wrong clock still takes requests.
+    // Repeat with another leader, while the skewed node still serves requests.
     cluster.fail(wrong, Duration::from_secs(1)).await;
     wait_for("another node leads", async || (cluster.settled().await.node.0 != wrong).then_some(())).await;
     leader_says(&cluster, &[&words]).await;

@@ -1,4 +1,4 @@
-//! The longer runs of the demo: the tour, and the proof that no view is lost.
+//! Long-running demo tests: the tour, and the sharing workload that verifies that no view is lost.
 
 use std::fs;
 

@@ -1,5 +1,6 @@
-//! A disk becomes full, faulty or read-only while its node runs. The node ends with one line and exit code 1, and the others go on. When it
-//! starts again, everything that it acknowledged is there. The faults are made at the system's boundary (`crates/testkit/src/interposer/`).
+//! Disk fault tests: a running node's disk fills up, fails or becomes read-only. The node exits with code 1 and a
+//! one-line error while the others continue, and it restarts with all acknowledged writes. Faults are injected by the
+//! interposer (`crates/testkit/src/interposer/`).
 
 use std::fs;
 
@@ -9,7 +10,7 @@ use image_cloud_client::{ClientSettings, Cluster, Consistency};
 use rustix::io::Errno;
 use testkit::{TestCluster, wait_for};
 
-/// Writes one key after another, through whichever node leads.
+/// Writes sequential keys through the current leader.
 struct Writer {
     users: Cluster,
     acknowledged: Vec<String>,
@@ -21,7 +22,7 @@ impl Writer {
         Writer { users: Cluster::new(ClientSettings::new(addresses, 7)).unwrap(), acknowledged: Vec::new() }
     }
 
-    /// Writes until this many more keys are acknowledged.
+    /// Writes until `more` additional keys are acknowledged.
     async fn write(&mut self, more: usize) {
         let end = self.acknowledged.len() + more;
         wait_for("so many writes are acknowledged", async || {
@@ -46,7 +47,7 @@ impl Writer {
     }
 }
 
-/// The leader's disk fails with `error`. The leader must end, and its log must have these words.
+/// Fails the leader's disk with `error`, and asserts that the leader exits with each of `words` in its last log line.
 async fn survive(error: Errno, words: &[&str]) {
     let mut cluster = TestCluster::configure(3, testkit::PATIENT);
     let fault = cluster.directory().join("fault");
@@ -76,7 +77,7 @@ async fn survive(error: Errno, words: &[&str]) {
     assert!(!log.contains("LogId"), "that is for whoever wrote the program:\n{log}");
     assert!(cluster.settled_after(first.term.0).await.node.0 != leader);
 
-    // The disk has space again, or was replaced by another one with the same files.
+    // Clear the fault, as if space had been freed or the files copied to a new disk.
     let _ = fs::remove_file(cluster.directory().join(format!("fault-{leader}")));
     cluster.spawn(leader);
     cluster.settled().await;
@@ -92,21 +93,22 @@ async fn survive(error: Errno, words: &[&str]) {
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 }
 
-/// Invariant 10: a single failed sync ends the node. The next sync would succeed, but what the first one lost would never be written.
+/// Invariant 10: a single failed fsync is fatal. A retry would succeed without ever writing the data that the first
+/// attempt lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_failed_sync_ends_the_node_and_is_not_tried_again() {
     let _shared = testkit::MACHINE.read().await;
     survive(Errno::IO, &["os error 5"]).await;
 }
 
-/// A full disk takes only a part of the last write and ends the node, which starts again when there is space.
+/// A full disk tears the last write and stops the node, which can restart once space is available.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_ends_the_node_until_there_is_space() {
     let _shared = testkit::MACHINE.read().await;
     survive(Errno::NOSPC, &["No space left on device"]).await;
 }
 
-/// A disk that has become read-only, as ext4 makes it after a fault, ends the node, too.
+/// A disk remounted read-only, as ext4 does after an error, also stops the node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_became_read_only_ends_the_node() {
     let _shared = testkit::MACHINE.read().await;

@@ -1,4 +1,4 @@
-//! The disk use of a node stays bounded, even while a follower that will need the log is down.
+//! A node's disk usage stays bounded, even while a follower that will need the log is down.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use testkit::{TestCluster, wait_for};
 
 const MIB: usize = 1 << 20;
 
-/// The size of all files below a directory, in bytes. Files may be deleted in the meantime.
+/// Returns the total size in bytes of the files under `directory`, tolerating concurrent deletions.
 fn size_of(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().filter_map(Result::ok);
     let size = |entry: fs::DirEntry| match entry.metadata() {
@@ -21,10 +21,11 @@ fn size_of(directory: &Path) -> u64 {
     entries.map(size).sum()
 }
 
-/// Enough for two snapshots of 4 MiB, a log of up to 4 MiB, the writes while a snapshot is made, and log files of 8 MiB.
+/// Allows for two 4 MiB snapshots, up to 4 MiB of log, writes during a snapshot, and 8 MiB log segments.
 const LIMIT: u64 = 64 * MIB as u64;
 
-/// Writes 100 MiB to four keys, first with three nodes, then with two. The third node comes back and gets a snapshot.
+/// Writes 100 MiB to four keys, first with three nodes and then with two. The third node restarts and receives a
+/// snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_use_stays_bounded_while_a_follower_is_down() {
     let _shared = testkit::MACHINE.read().await;
@@ -48,7 +49,7 @@ async fn disk_use_stays_bounded_while_a_follower_is_down() {
         };
         let now = largest();
         (most, times_late) = (most.max(now), times_late + usize::from(now >= LIMIT));
-        // While the disk is slow with a snapshot, more may be on it.
+        // Usage may exceed the limit temporarily during a slow snapshot.
         wait_for("less than 64 MiB are on disk", async || (largest() < LIMIT).then_some(())).await;
     }
     assert!(times_late <= 3, "snapshots are made only while nobody writes: {times_late} times too much was on disk");

@@ -1,7 +1,7 @@
-//! No acknowledged write is lost. Nodes of clusters of three and five are killed with `kill -9` at random moments while callers write: one,
-//! two or all at once. Afterwards every acknowledged write is there, and was done once.
+//! Durability under random crashes. While clients write to clusters of three and five nodes, one, two or all nodes are
+//! killed with `kill -9` at random times. Every acknowledged write must be present and applied exactly once.
 //!
-//! `KILLS=300 cargo test --release --test stress kills -- --nocapture` gives the full figure.
+//! For a full run, use `KILLS=300 cargo test --release --test stress kills -- --nocapture`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use testkit::nemesis::Nemesis;
 const WRITERS: u64 = 8;
 const COUNTER: &str = "counter";
 
-/// The answers that a writer got.
+/// The outcomes of one writer's requests.
 #[derive(Default)]
 struct Told {
     acknowledged: Vec<String>,
     unknown: usize,
 }
 
-/// Writes one key after another until `stop` is set. Each write also adds one to the counter.
+/// Writes sequential keys until `stop` is set. Each write also increments the counter.
 async fn write(users: Cluster, writer: u64, stop: Arc<AtomicBool>) -> Told {
     let mut told = Told::default();
     let mut number = 0u64;
@@ -113,7 +113,7 @@ async fn survive(nodes: u16, kills: u64, seed: u64) {
     assert!(acknowledged as u64 > kills, "hardly anything was acknowledged: {acknowledged}");
 }
 
-/// The promise: an acknowledged write stays, and is done only once, whichever nodes are killed, and when.
+/// An acknowledged write is durable and applied exactly once, regardless of which nodes are killed and when.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_acknowledged_write_is_lost() {
     let _shared = testkit::MACHINE.read().await;

@@ -1,4 +1,4 @@
-//! A home server and the people who use it from other computers: `cloud-node up --home`, `client invite NAME`, `client join`.
+//! Tests of a home server used from other computers: `cloud-node up --home`, `client invite NAME` and `client join`.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use testkit::{picture, wait_for};
 const CLIENT: &str = env!("CARGO_BIN_EXE_client");
 const CLOUD_NODE: &str = env!("CARGO_BIN_EXE_cloud-node");
 
-/// The whole story, with a machine for the server and one for bob.
+/// The end-to-end workflow, with one machine for the server and one for Bob.
 #[test]
 fn a_home_server_in_three_commands() {
     testkit::namespaces::test(module_path!(), "a_home_server_in_three_commands", async || {
@@ -27,7 +27,7 @@ fn a_home_server_in_three_commands() {
         assert!(begun.stderr.contains("served at 10.77.0.1 (ports 8001, 8002, 8003)"), "{}", begun.stderr);
         assert!(begun.stderr.contains("`client invite NAME`"), "{}", begun.stderr);
         begun.done();
-        // Programs on the server need neither addresses nor an invitation.
+        // Clients on the server need neither addresses nor an invitation.
         on_server(CLIENT, "register alice").done();
         let invited = on_server(CLIENT, "invite bob").done();
         assert_eq!(invited.split_whitespace().count(), 1, "{invited}");
@@ -45,16 +45,17 @@ fn a_home_server_in_three_commands() {
             on_server(CLOUD_NODE, "up --home").done();
         }
 
-        // The router gives the server another address. The certificates follow, and bob's computer learns it from one call.
+        // The router assigns the server a new address. The certificates are updated, and Bob's client saves the address
+        // after one request.
         machines.renumber(SERVER);
         on_server(CLOUD_NODE, "restart all").done();
         as_bob("whoami", "").refused(4, "If one has a new address, name it with --nodes");
-        // On a busy machine the one node that he names may answer too late.
+        // On a loaded machine, the single node that Bob specifies may time out.
         let learns = async || (as_bob("whoami --nodes 10.77.1.1", "").code == Some(0)).then_some(());
         wait_for("bob's computer learns the new address", learns).await;
         as_bob("whoami", "").done();
 
-        // Without the flag the same cluster serves its own machine alone.
+        // Without `--home`, the same cluster serves only the local machine.
         on_server(CLOUD_NODE, "down").done();
         let alone = on_server(CLOUD_NODE, "up --detach");
         assert!(alone.stderr.contains("add --home"), "{}", alone.stderr);

@@ -1,5 +1,4 @@
-//! Leadership with real processes: hand-overs before a stop, for load and for preference. The
-//! comment of each test is the promise that it keeps.
+//! Leadership transfer tests with real processes: transfers on shutdown, on load imbalance and to a preferred node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +18,15 @@ use image_cloud_client::{ClientSettings, Cluster, Job, NodeAddress, Work};
 use rustix::process::Signal;
 use testkit::{TestCluster, picture, wait_for};
 
-/// Timeouts of several seconds, even on a busy machine. So a node that takes over sooner was handed the lead.
+/// Timeouts of several seconds, so that even on a loaded machine a faster takeover must have been a transfer.
 const PATIENT: &str = "[election]\ntick_ms = 25\nheartbeat_ms = 100\nsuspicion_ms = 5000\nraft_election_min_ms = 4000\nraft_election_max_ms = 5000\n\
                        dead_man_ms = 20000\ndisk_stall_ms = 20000\nround_timeout_ms = 500\nnominee_timeout_ms = 2000\n";
 
-/// The log line of a node whose hand-over misses its time limit, for example on a busy machine. Then the others elect after it has gone.
+/// Logged when a transfer times out, e.g. on a loaded machine. The other nodes then hold an election after the leader
+/// exits.
 const MISSED: &str = "nobody took over within";
 
-/// Returns the record of an election from the node that won it.
+/// Returns the result of an election, as recorded by its winner.
 async fn record_of(cluster: &TestCluster, coordinator: Leadership) -> ElectionResult {
     let events = cluster.events(coordinator.node.0).await;
     let found = events.into_iter().find_map(|event| match event.what {
@@ -36,13 +36,13 @@ async fn record_of(cluster: &TestCluster, coordinator: Leadership) -> ElectionRe
     found.unwrap_or_else(|| panic!("{coordinator:?} left no record"))
 }
 
-/// Returns how long the hand-overs of a node took, by its log.
+/// Parses the durations of a node's leadership transfers from its log.
 fn hand_over_times(log: &str) -> Vec<f64> {
     let times = log.split(": handed over to node ").skip(1);
     times.filter_map(|rest| rest.split_once("; took ")?.1.split_once(" ms")?.0.parse().ok()).collect()
 }
 
-/// After a restart of all nodes the last leader may lead again, with the first vote that it asks for.
+/// After a full restart, the previous leader can be reelected on its first vote request.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_led_last_leads_again_after_a_restart_of_all() {
     let _shared = testkit::MACHINE.read().await;
@@ -60,7 +60,8 @@ async fn who_led_last_leads_again_after_a_restart_of_all() {
     assert!(!log.contains("raft said no: transfer"), "{log}");
 }
 
-/// A planned stop needs no election after a silence: the coordinator hands over first, and the record of the election says so.
+/// A planned stop needs no failure detection: the coordinator transfers leadership first, and the election result
+/// records that cause.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_that_is_told_to_stop_hands_over_first() {
     let _shared = testkit::MACHINE.read().await;
@@ -94,11 +95,11 @@ async fn a_coordinator_that_is_told_to_stop_hands_over_first() {
     println!("handed over in {:?} ms", hand_over_times(&cluster.log(first.node.0)));
 }
 
-/// The outcome of a write: its key, and the code of its refusal if it was refused. `None` stands for no answer.
+/// A write's key and result. The result is `None` if there was no response.
 type Fate = (String, Option<Result<(), ProblemCode>>);
 
-/// Writes to one node without pause until it no longer answers. Each write has its own key. Counts the acknowledged ones. Follows redirects
-/// as `curl -L` does, at most two in a row, and repeats nothing.
+/// Writes unique keys to one node in a tight loop until it stops responding, counting acknowledgments. Follows up to
+/// two redirects, like `curl -L`, and never retries.
 async fn write_until_it_is_gone(url: String, writer: u64, acknowledged: Arc<AtomicU64>) -> Vec<Fate> {
     let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(2)).build().unwrap();
     let mut fates = Vec::new();
@@ -130,8 +131,8 @@ async fn write_until_it_is_gone(url: String, writer: u64, acknowledged: Arc<Atom
     fates
 }
 
-/// A hand-over refuses no writer, but redirects all to the new leader. A stopping node answers every write that it has taken, so none is
-/// done without an answer.
+/// During a transfer, writers are redirected to the new leader instead of being rejected. A stopping node responds to
+/// every write that it accepted, so none is applied without a response.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_coordinator_answers_every_write_that_it_has_taken() {
     let _shared = testkit::MACHINE.read().await;
@@ -149,8 +150,8 @@ async fn a_stopping_coordinator_answers_every_write_that_it_has_taken() {
         let said_before = cluster.log(leader).len();
         cluster.stop(leader).await;
         let after = cluster.settled_after(before.term.0).await.node.0;
-        // On a busy machine the node may end before it has answered all writes, or while it still leads. It logs that, and the outcome of
-        // these writes is unknown.
+        // On a loaded machine the node may exit with writes in flight, or while still leader. It logs this, and the
+        // outcome of those writes is unknown.
         let said = &cluster.log(leader)[said_before..];
         let owes_answers = said.contains("writes are not answered after") || said.contains(MISSED);
         let (http, mut counts) = (reqwest::Client::new(), BTreeMap::<String, usize>::new());
@@ -174,7 +175,7 @@ async fn a_stopping_coordinator_answers_every_write_that_it_has_taken() {
     }
 }
 
-/// A node stops soon, even if no voter is ready to take over.
+/// A node stops promptly even if no voter is ready to take over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_nobody_to_hand_over_to_just_stops() {
     let _shared = testkit::MACHINE.read().await;
@@ -190,7 +191,7 @@ async fn a_node_with_nobody_to_hand_over_to_just_stops() {
     cluster.stop(leader).await;
 }
 
-/// A stopping node takes no new jobs and says so. It finishes those that it has.
+/// A stopping node rejects new jobs with an explanation and finishes its running jobs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_takes_no_new_jobs_and_finishes_those_it_has() {
     let _shared = testkit::MACHINE.read().await;
@@ -217,7 +218,7 @@ async fn a_stopping_node_takes_no_new_jobs_and_finishes_those_it_has() {
     assert!(cluster.ended(id).await.success());
 }
 
-/// All nodes are restarted one by one under load: no request is lost, and each hand-over is short.
+/// A rolling restart under load loses no requests, and each leadership transfer is fast.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_under_load_loses_no_request() {
     let _shared = testkit::MACHINE.read().await;
@@ -275,7 +276,8 @@ async fn a_rolling_restart_under_load_loses_no_request() {
     assert_eq!(last.term.0, first.term.0 + stopped_coordinators, "and there was no other election");
 }
 
-/// The first available node in the preferred order leads. After an absence it gets the lead back when it has been there for the hold time.
+/// The first available node in the preference order leads. After an outage, it regains leadership once it has been up
+/// for the hold time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_preferred_node_leads_and_gets_the_lead_back() {
     let _shared = testkit::MACHINE.read().await;
@@ -293,8 +295,8 @@ async fn a_preferred_node_leads_and_gets_the_lead_back() {
     assert_eq!((record.cause, record.caller), (Cause::Preferred, Some(second.node)));
 }
 
-/// E4: a coordinator that is much more loaded than others for the hold time hands over to the least loaded node, and keeps no part of the
-/// lead.
+/// E4: a coordinator that stays much more loaded than the others for the hold time transfers leadership entirely to the
+/// least loaded node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_that_is_much_more_loaded_hands_over() {
     let _shared = testkit::MACHINE.read().await;
@@ -307,7 +309,7 @@ async fn a_coordinator_that_is_much_more_loaded_hands_over() {
         let (url, image) = (cluster.url(id) + route::SEAL, picture(seed));
         tokio::spawn(async move { reqwest::Client::new().post(url).body(image).send().await })
     };
-    // The node with the lower id gets a job too, so that a tie-break by id cannot look like a decision by load.
+    // Also load the follower with the lower ID, so that an ID tie-break cannot be mistaken for a load-based decision.
     let work: Vec<_> = [others[0], first.node.0, first.node.0, first.node.0, first.node.0]
         .into_iter()
         .zip(0..)

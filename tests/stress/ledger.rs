@@ -1,4 +1,4 @@
-//! The key-value store with 25,000 keys, and with five nodes.
+//! Key-value store tests with 25,000 keys and with five nodes.
 
 use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkRequest, Written};
 use image_cloud_base::protocol::ledger::KvResult;
@@ -7,13 +7,13 @@ use image_cloud_client::Consistency;
 use testkit::kv::{check, client, code, id, library, put};
 use testkit::{PATIENT, TestCluster, write};
 
-/// A restart with 25,000 keys in log and snapshots finds them all.
+/// A restart recovers 25,000 keys from the snapshot and the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_finds_log_and_snapshot() {
     let _shared = testkit::MACHINE.read().await;
     let mut cluster = TestCluster::single("[log]\nsnapshot_entries = 4\n").await;
     let users = library(&cluster, &[1]);
-    // Many writes run at once, so that they share entries and syncs.
+    // Write concurrently so that writes share log entries and fsyncs.
     let writers = (0..64u64).map(|writer| {
         let users = users.clone();
         async move {
@@ -47,7 +47,7 @@ async fn a_restart_finds_log_and_snapshot() {
     check(&client(&cluster, &["incr", "visits"]), 0, "1");
 }
 
-/// Without a majority no write is done or reported as done. When the majority is back, everything is there.
+/// Without a quorum, no write is committed or acknowledged. When the quorum returns, no data is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_there_is_no_answer_but_no_quorum() {
     let _shared = testkit::MACHINE.read().await;
@@ -60,7 +60,7 @@ async fn without_a_majority_there_is_no_answer_but_no_quorum() {
     cluster.kill(others[1]);
     write(&users, id(2), &put("color", "red")).await.unwrap();
 
-    // The leader stays, with one follower. It still believes that it leads, and may have taken the write into its log.
+    // Only the leader and one follower remain. The leader has not stepped down yet and may append the write to its log.
     cluster.kill(others[2]);
     let refused = users.write(id(3), &put("color", "lost")).await.unwrap_err();
     assert!(matches!(code(&refused), Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)), "{refused}");

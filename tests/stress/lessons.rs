@@ -1,12 +1,12 @@
-//! All lessons of `demo lesson`, from start to finish.
+//! Runs every `demo lesson` end to end.
 
 use testkit::demo::{Place, told};
 
-/// The lessons end well on a healthy cluster. Each step says what to watch for, how to do it by hand, and what came out. All lines fit any
-/// terminal.
+/// All lessons pass on a healthy cluster. Each step prints what to watch for, the equivalent manual command and the
+/// result, within 80 columns.
 #[test]
 fn every_promise_is_kept() {
-    // The lessons use the default timeouts, which other clusters on the same machine can make a node miss.
+    // The lessons use the default timeouts, which a node can miss if other clusters share the machine.
     let _exclusive = testkit::MACHINE.blocking_write();
     let place = Place::new();
     let output = place.program(&["lesson", "all"]).output().unwrap();
@@ -20,7 +20,8 @@ fn every_promise_is_kept() {
     place.assert_nothing_is_left();
 }
 
-/// The verdicts are real. If two nodes were killed before, no majority survives the loss of a third one, and the lesson says so.
+/// The checks can fail: with two nodes killed beforehand, losing a third breaks the quorum, and the lesson reports the
+/// failure.
 #[test]
 fn a_broken_promise_is_told_with_what_was_seen() {
     let _shared = testkit::MACHINE.blocking_read();

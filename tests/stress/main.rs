@@ -1,7 +1,8 @@
-//! Browsers, network namespaces, and fault scenarios that take long. Run with `cargo test --test stress`; plain `cargo test` skips this suite.
+//! Slow tests: browsers, network namespaces and long fault scenarios. Run with `cargo test --test stress`; plain
+//! `cargo test` skips this suite.
 //!
-//! Needs Chromium, chromedriver, iproute2, util-linux, and root or user namespaces. A missing tool fails the tests. Each test must hold
-//! [`testkit::MACHINE`].
+//! Requires Chromium, chromedriver, iproute2, util-linux, and either root or user namespaces. Tests fail if a tool is
+//! missing. Each test must hold the [`testkit::MACHINE`] lock.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 

@@ -1,4 +1,4 @@
-//! Long sequences of membership changes, under load and with lost data.
+//! Long sequences of membership changes, under load and with data loss.
 
 use image_cloud_base::protocol::election::Cause;
 use image_cloud_base::protocol::event::EventKind;
@@ -9,7 +9,8 @@ use testkit::membership::{
 };
 use testkit::{PATIENT, TestCluster, wait_for};
 
-/// Three nodes become four and then five under load. No call waits for long, nothing is lost, and all replicas are equal.
+/// Grows from three nodes to four and then five under load. No request stalls, no data is lost, and all replicas
+/// converge.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_are_added_to_a_running_cluster_without_a_failed_call() {
     let _shared = testkit::MACHINE.read().await;
@@ -27,7 +28,7 @@ async fn nodes_are_added_to_a_running_cluster_without_a_failed_call() {
     load.end().await;
     assert_eq!(voters(&cluster).await.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
     cluster.replicas_are_equal(&[1, 2, 3, 4, 5]).await;
-    // The new nodes are voters: when two of the first three are killed, the new ones are needed for the majority.
+    // The new nodes are voters: with two of the original three killed, the quorum depends on them.
     let leader = cluster.settled().await;
     cluster.kill(1);
     cluster.kill(2);
@@ -37,7 +38,7 @@ async fn nodes_are_added_to_a_running_cluster_without_a_failed_call() {
     cluster.done(&at_the_new).await;
 }
 
-/// Two of three disks are lost. The third node cannot admit any other, and says what is left to do.
+/// Two of three disks are lost. The surviving node cannot admit new members and reports how to recover.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_that_has_lost_its_data_is_named() {
     let _shared = testkit::MACHINE.read().await;
@@ -54,15 +55,15 @@ async fn a_majority_that_has_lost_its_data_is_named() {
     let (code, _, stderr) = cluster.client(&cluster.change("replace", 1)).await;
     assert!(code == 1 && stderr.contains(words), "{code}: {stderr}");
 
-    // The message also comes if all nodes start at the same moment, after the disks were lost.
+    // The loss is also reported if all nodes start together after the disks were wiped.
     (1..=3).for_each(|id| cluster.kill(id));
     [1, 2].into_iter().for_each(|id| cluster.wipe(id));
     (1..=3).for_each(|id| cluster.spawn(id));
     wait_for("the status says it again", async || shown(&cluster).await.contains(words).then_some(())).await;
 }
 
-/// A dead node is replaced by a process elsewhere. Then a node whose disk was wiped is replaced in its old place: it was started without
-/// `--join`, and was kept out until then.
+/// A dead node is replaced by a process at a new address. Then a wiped node, which was started without `--join` and
+/// therefore excluded, is replaced in place.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_node_is_replaced_elsewhere_and_a_wiped_one_in_its_place() {
     let _shared = testkit::MACHINE.read().await;
@@ -92,8 +93,9 @@ async fn a_dead_node_is_replaced_elsewhere_and_a_wiped_one_in_its_place() {
     cluster.replicas_are_equal(&running).await;
 }
 
-/// A node comes back with an older copy of its own data, for example from a backup, so it has forgotten what it had confirmed. It learns
-/// that, and takes part in nothing, even after a restart and without a leader. The commands that the status names bring it back.
+/// A node restarts from a stale copy of its data, such as a backup, and so has lost entries that it acknowledged. It
+/// detects this and does not participate, even after another restart with no leader. The commands suggested by the
+/// status restore it.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_of_a_members_data_keeps_out_until_it_is_replaced() {
     let _shared = testkit::MACHINE.read().await;
@@ -113,7 +115,7 @@ async fn an_older_copy_of_a_members_data_keeps_out_until_it_is_replaced() {
     let replace = format!("client members replace {id} {}", cluster.http_address(id));
     wait_for("the status says what to do", async || shown(&cluster).await.contains(&replace).then_some(())).await;
 
-    // Now only the mark in the directory says that the data is an older copy. Without this node there is no majority.
+    // Now only the marker in the data directory identifies the data as stale. Without this node there is no quorum.
     cluster.kill(id);
     let leader = cluster.settled().await.node.0;
     cluster.kill(leader);
@@ -142,8 +144,8 @@ async fn an_older_copy_of_a_members_data_keeps_out_until_it_is_replaced() {
     assert_eq!(cluster.client("get after").await.1.trim(), "backup");
 }
 
-/// A running node 2 is replaced by a process with an empty directory and another address. No call fails, and the old node learns that it
-/// was replaced, and stops. After a restart of all nodes with the old configuration everything is there.
+/// Running node 2 is replaced by a process with an empty data directory and a new address. No request fails, and the
+/// old node detects its replacement and exits. The change survives a full restart with the old configuration.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_node_is_replaced_and_everything_comes_back_with_the_old_configuration() {
     let _shared = testkit::MACHINE.read().await;
@@ -161,7 +163,7 @@ async fn a_running_node_is_replaced_and_everything_comes_back_with_the_old_confi
     let (_, stdout, _) = cluster.client("status").await;
     assert!(stdout.contains(&elsewhere), "clients find it: {stdout}");
 
-    // The old incarnation learns it again whenever it is started.
+    // The old incarnation detects its removal on every start.
     cluster.spawn(2);
     has_stopped_as_removed_again(&mut cluster, 2).await;
     for id in [1, 3, 12] {
@@ -176,8 +178,8 @@ async fn a_running_node_is_replaced_and_everything_comes_back_with_the_old_confi
     assert_eq!(voters(&cluster).await[1], (2, elsewhere));
 }
 
-/// A follower is removed, and then the leader, which hands over first and gives the reason. No call fails, and both learn that they were
-/// removed, and stop.
+/// Removes a follower and then the leader, which first transfers leadership and records the cause. No request fails,
+/// and both nodes detect their removal and exit.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_and_the_leader_are_removed() {
     let _shared = testkit::MACHINE.read().await;
@@ -188,7 +190,7 @@ async fn a_follower_and_the_leader_are_removed() {
     make(&cluster, &format!("members remove {leaves}")).await;
     has_stopped_as_removed(&mut cluster, leaves).await;
 
-    // Any node takes the call, even from `curl`: it passes the call on to the leader, and then to the next one.
+    // Any node accepts the request over plain HTTP, and forwards it to the leader and then to its successor.
     let asked = follower(&cluster).await;
     let removal = format!("{{\"change\":\"remove\",\"node\":{}}}", first.node);
     wait_for("the leader is removed", async || {
@@ -216,7 +218,8 @@ async fn a_follower_and_the_leader_are_removed() {
     assert_eq!(causes.last(), Some(&Cause::MembershipChange), "{causes:?}");
 }
 
-/// Host names can replace IP addresses everywhere. The written form counts: the same node under another name has moved.
+/// Host names work wherever IP addresses do. Addresses are compared as written, so a different spelling of the same
+/// node's address counts as a move.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_found_by_name() {
     let _shared = testkit::MACHINE.read().await;
@@ -246,7 +249,8 @@ async fn members_are_found_by_name() {
     cluster.replicas_are_equal(&cluster.running()).await;
 }
 
-/// A member that was away while all others were replaced learns the new members, although its own log has none of them.
+/// A member that was offline while all others were replaced discovers the new members, although none of them is in its
+/// log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_away_learns_who_the_others_are() {
     let _shared = testkit::MACHINE.read().await;
@@ -265,7 +269,7 @@ async fn a_member_that_was_away_learns_who_the_others_are() {
     cluster.replicas_are_equal(&cluster.running()).await;
 }
 
-/// The leader itself is replaced. It hands over, and the next leader makes the change.
+/// To replace the leader, it first transfers leadership, and its successor applies the change.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_is_replaced() {
     let _shared = testkit::MACHINE.read().await;

@@ -1,5 +1,5 @@
-//! Three nodes, each with its own network. People without an admin token use them from other machines, and cables are pulled, so that the
-//! kernel itself sees the cut.
+//! Tests with three nodes in separate network namespaces. Users without the admin token connect from other machines,
+//! and partitions are made at the kernel level.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ fn done(output: &Output, stdout: &str) {
     assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), stdout);
 }
 
-/// Waits until a client for these nodes reports that there is no quorum. It must never report success.
+/// Waits until a client of these nodes reports no quorum, and asserts that it never reports success.
 async fn no_quorum(machines: &Machines, nodes: &[u16], arguments: &[&str]) {
     wait_for("it says that there is no quorum", async || {
         let output = machines.client(nodes, arguments);
@@ -28,8 +28,8 @@ async fn no_quorum(machines: &Machines, nodes: &[u16], arguments: &[&str]) {
     .await;
 }
 
-/// A minority behind a cut cable answers "no quorum", and never reports success. The majority goes on. After healing all replicas are
-/// equal.
+/// A partitioned minority reports "no quorum" and never success, while the majority stays available. All replicas
+/// converge after healing.
 #[test]
 fn a_cut_cable_leaves_a_minority_that_says_so_and_is_healed() {
     namespaces::test(module_path!(), "a_cut_cable_leaves_a_minority_that_says_so_and_is_healed", async || {
@@ -38,7 +38,7 @@ fn a_cut_cable_leaves_a_minority_that_says_so_and_is_healed() {
         done(&machines.client(&NODES, &["set", "color", "blue"]), "");
         let others: Vec<u16> = NODES.into_iter().filter(|node| *node != leader).collect();
 
-        // The leader's cable is cut. It is alone, and the other two elect a leader and go on.
+        // Isolate the leader. The other two nodes elect a new one and continue.
         machines.pull(&[leader]);
         no_quorum(&machines, &[leader], &["set", "color", "lost"]).await;
         no_quorum(&machines, &[leader], &["get", "color"]).await;
@@ -53,8 +53,8 @@ fn a_cut_cable_leaves_a_minority_that_says_so_and_is_healed() {
         machines.replicas_are_equal().await;
         done(&machines.client(&NODES, &["get", "color"]), "red");
 
-        // Two cables are cut. No node has a majority, and none reports that it has done anything. A write that the leader took before it
-        // noticed may be done later, and its client is told so.
+        // Isolate two nodes, so that there is no quorum and no request succeeds. A write that the leader accepted
+        // before detecting this may commit later, and the client's error says that.
         machines.pull(&others);
         no_quorum(&machines, &NODES, &["set", "shape", "lost"]).await;
         for node in &others {
@@ -69,8 +69,8 @@ fn a_cut_cable_leaves_a_minority_that_says_so_and_is_healed() {
     });
 }
 
-/// The promise of docs/sharing.md: a user with `ca.pem` and an invitation can lock, share and open pictures at any node, without the admin
-/// token. Calls that need that token are refused at once.
+/// As documented in docs/sharing.md, a user with `ca.pem` and an invitation can seal, share and view images through any
+/// node without the admin token. Requests that need the token are rejected immediately.
 #[test]
 fn people_with_an_invitation_share_pictures_at_every_node() {
     namespaces::test(module_path!(), "people_with_an_invitation_share_pictures_at_every_node", async || {
@@ -133,7 +133,7 @@ fn people_with_an_invitation_share_pictures_at_every_node() {
                 );
             }
         }
-        // The only node that alice ever named dies. Her machine knows the others.
+        // Kill the only node that Alice ever specified. Her client has saved the other addresses.
         machines.kill(2);
         for output in [machines.client_at_home("alice", "whoami"), machines.client_of("alice", 2, "whoami")] {
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -141,8 +141,8 @@ fn people_with_an_invitation_share_pictures_at_every_node() {
     });
 }
 
-/// Each connection looks the host name up anew, so a node is found again on a machine with another IP address. A resolver that does not
-/// answer is reported, and delays no call.
+/// Host names are resolved on every connection, so a node is found again after its IP address changes. An unresponsive
+/// resolver is reported and blocks nothing.
 #[test]
 fn nodes_are_found_by_name_wherever_that_leads() {
     namespaces::test(module_path!(), "nodes_are_found_by_name_wherever_that_leads", async || {
@@ -172,7 +172,8 @@ fn nodes_are_found_by_name_wherever_that_leads() {
     });
 }
 
-/// Alice and bob each have a machine. At first their machines reach each other. Then only the third machine reaches both.
+/// Alice and Bob are on separate machines. They first connect directly, and then only through a relay on the third
+/// machine.
 #[test]
 fn a_picture_crosses_from_machine_to_machine() {
     namespaces::test(module_path!(), "a_picture_crosses_from_machine_to_machine", async || {
@@ -189,7 +190,8 @@ fn a_picture_crosses_from_machine_to_machine() {
             client.env("HOME", home).current_dir(home).stdin(Stdio::null());
             client
         };
-        // On a busy machine a node may not answer within a second, or alice may not wait at it yet.
+        // Retry, because on a loaded machine a node may take over a second to respond, or Alice may not have connected
+        // to the relay yet.
         let run = async |machine: u16, arguments: &str| {
             wait_for(&format!("client {arguments}"), async || {
                 let output = client(machine, arguments).output().unwrap();

@@ -16,15 +16,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// The leader is killed when a quarter of a picture has arrived. Then another copy is fetched, and the node that joins both sides is
-/// killed.
+/// Kills the leader a quarter of the way through a direct transfer, then kills the relay node during a second, relayed
+/// transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_killed_on_the_way_costs_nothing() {
     let _shared = testkit::MACHINE.read().await;
     let mut story = Story::on_nodes(3, &["alice", "bob"], "").await;
     story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
     let long = make_it_long(&story, 16).await;
-    // The picture is so long that the rest does not fit into the buffers on the way.
+    // The file is large enough that the remainder does not fit in the network buffers.
     let quarter = long.len() as u64 / 4;
     let alice = serve(&story, "alice").await;
     let bob = person(&story, "bob").await;
@@ -50,7 +50,7 @@ async fn a_node_that_is_killed_on_the_way_costs_nothing() {
 
     story.cluster.spawn(leader);
     story.cluster.settled().await;
-    // Alice may have waited at the leader, too.
+    // Restart Alice's server, since its relay may have been the killed leader.
     drop(alice);
     let _alice = serve(&story, "alice").await;
     let joining = wait_for("alice waits at a node that runs", async || {
@@ -73,8 +73,8 @@ async fn a_node_that_is_killed_on_the_way_costs_nothing() {
     assert!(story.read("joined/locked_photo.png") == long);
 }
 
-/// The owner's disk, or a program in the owner's name, sends another file than was offered. The reader keeps nothing of it, and the message
-/// says whose fault it is.
+/// The owner's disk, or a peer with the owner's key, supplies a file that differs from the offer. The recipient
+/// discards it, and the error names the sender.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_file_than_was_offered_is_thrown_away() {
     let _shared = testkit::MACHINE.read().await;
@@ -93,7 +93,7 @@ async fn another_file_than_was_offered_is_thrown_away() {
     );
     end(alice, Signal::INT).await;
 
-    // A program that has alice's key, and does not follow the protocol.
+    // A mock peer that has Alice's key but violates the protocol.
     let secret = person(&story, "alice").await.signer().secret().clone();
     let tls = TlsAcceptor::from(Arc::new(tls::answering(&secret).unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -119,7 +119,7 @@ async fn another_file_than_was_offered_is_thrown_away() {
                 let answer = answer.unwrap_or_default();
                 stream.write_all(&answer).await.unwrap();
                 stream.flush().await.unwrap();
-                // The program keeps the connection open. If it has begun to answer, it sends a byte now and then.
+                // Keep the connection open. If a response was started, trickle more bytes.
                 loop {
                     tokio::time::sleep(Duration::from_millis(500)).await;
                     let byte = if answer.is_empty() { &b""[..] } else { b"x" };
@@ -138,7 +138,7 @@ async fn another_file_than_was_offered_is_thrown_away() {
     }
 }
 
-/// Connections end at a certain age, but one that joins two users does not. It only leads to a user who offers something.
+/// Relay connections are exempt from the connection age limit. A relay can be opened only to a user who made an offer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joint_outlives_the_age_limit_of_connections() {
     let _shared = testkit::MACHINE.read().await;
@@ -154,7 +154,7 @@ async fn a_joint_outlives_the_age_limit_of_connections() {
     let waiting = alice.cluster.joint(alice.signer(), node, None);
     let (waiting, calling) = tokio::join!(waiting, bob.cluster.joint(bob.signer(), node, Some(1)));
     let (mut waiting, mut calling) = (waiting.unwrap(), calling.unwrap());
-    // Other connections end when they are twice as old as the limit.
+    // Ordinary connections are closed at twice the age limit.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let mut heard = [0; 5];
     calling.write_all(b"hello").await.unwrap();
@@ -163,7 +163,7 @@ async fn a_joint_outlives_the_age_limit_of_connections() {
     waiting.write_all(b"there").await.unwrap();
     calling.read_exact(&mut heard).await.unwrap();
     assert_eq!(&heard, b"there");
-    // When one side closes the connection, the other side notices.
+    // Closing one side is propagated to the other.
     drop(waiting);
     assert_eq!(calling.read(&mut heard).await.unwrap_or_default(), 0);
 }

@@ -1,4 +1,4 @@
-//! `cloud-node up` through restarts and crash loops, which wait for real timeouts.
+//! Tests of `cloud-node up` with restarts and crash loops, which wait for real timeouts.
 
 use std::fs;
 use std::process::Stdio;
@@ -57,7 +57,7 @@ async fn who_is_killed_comes_back_and_a_restart_of_all_leaves_no_call_unanswered
     assert_eq!(cloud_node(&cluster, "down").0, 0, "it is so already");
 }
 
-/// A fault of one node is reported, and the others are not affected.
+/// A node that fails to start is reported, and the others keep running.
 #[tokio::test]
 async fn a_bad_node_is_left_alone_and_the_others_run() {
     let _shared = testkit::MACHINE.read().await;
@@ -82,8 +82,8 @@ async fn a_bad_node_is_left_alone_and_the_others_run() {
     wait_for("node 2 is ready", async || (cloud_node(&cluster, "ready 2").0 == 0).then_some(())).await;
 }
 
-/// All nodes have new ports, for example because other programs need the old ones. So no node is where the members look for it, and they
-/// use the addresses in the configuration.
+/// All nodes get new ports, e.g. because other programs need the old ones. Every address in the membership is then
+/// stale, so the nodes fall back to the addresses in the configuration.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_have_all_moved_find_one_another() {
     let _shared = testkit::MACHINE.read().await;
@@ -103,7 +103,8 @@ async fn nodes_that_have_all_moved_find_one_another() {
     .await;
 }
 
-/// The runner ends with its last node, but not while that one restarts. A `client watch` goes on afterwards.
+/// The runner exits with its last node, but not while that node is restarting. A running `client watch` resumes
+/// afterward.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_node_is_restarted() {
     let _shared = testkit::MACHINE.read().await;

@@ -1,4 +1,4 @@
-//! `client shell` at a terminal, which `script` of util-linux provides.
+//! Tests `client shell` in a pseudo-terminal provided by util-linux's `script`.
 
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex};
 use testkit::TestCluster;
 use testkit::wait::eventually;
 
-/// Ctrl-C ends only the running command, and the next shell remembers the lines of this one.
+/// Ctrl-C interrupts only the running command, and the command history is saved for the next session.
 #[tokio::test(flavor = "multi_thread")]
 async fn in_a_terminal_ctrl_c_leads_back_to_the_prompt() {
     let _shared = testkit::MACHINE.read().await;
     let cluster = TestCluster::single("").await;
     let directory = cluster.directory();
     let mut terminal = Command::new("script");
-    // `exec` replaces the outer shell, which would end at the Ctrl-C that is meant for `client`.
+    // `exec` replaces the outer shell, which would otherwise exit on the Ctrl-C meant for `client`.
     terminal.args(["-qec", &format!("exec '{}' shell", env!("CARGO_BIN_EXE_client")), "/dev/null"]);
     terminal.env("CLOUD_NODES", cluster.url(1)).env("CLOUD_KEYS", directory.join("keys")).env("TERM", "xterm");
     terminal.current_dir(&directory).env_remove("RUST_LOG");
@@ -30,7 +30,7 @@ async fn in_a_terminal_ctrl_c_leads_back_to_the_prompt() {
             }
         }
     });
-    // Removes what was shown up to the text, so that it is not found again.
+    // Waits for `text` and consumes the output through it, so that it is not matched again.
     let wait = |text: &str| {
         eventually(text, || {
             let mut shown = shown.lock().unwrap();
@@ -39,13 +39,13 @@ async fn in_a_terminal_ctrl_c_leads_back_to_the_prompt() {
             Some(())
         });
     };
-    // On a busy machine the first prompt may not name the leader yet.
+    // On a loaded machine, the first prompt may not show the leader yet.
     wait("> ");
     keys.write_all(b"stat\t--wat\t\r").unwrap();
     wait("[COORDINATOR]");
     keys.write_all(b"\x03").unwrap();
     wait("node 1 leads> ");
-    // Both lines are typed before the first command is done.
+    // Type both lines before the first command finishes.
     keys.write_all(b"leader\rleader -o json\r").unwrap();
     wait("node 1 in term 1");
     wait("{\"term\":1");

@@ -6,8 +6,8 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::status::NodeState;
 use testkit::{PATIENT, TestCluster, wait_for};
 
-/// The story of a student at the controller: store a value, shut the leader down, see a new leader, read the value, and all this once more.
-/// Then the first leader comes back.
+/// The classroom workflow, run twice: store a value, shut down the leader, observe a new leader and read the value
+/// back. Then the former leaders are restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_are_shut_down_one_after_the_other_and_come_back_with_everything() {
     let _shared = testkit::MACHINE.read().await;
@@ -27,7 +27,7 @@ async fn leaders_are_shut_down_one_after_the_other_and_come_back_with_everything
         standing_by.push(gone);
         assert_eq!(cluster.client(&format!("RETRIEVE color{round}")).await.1, "blue\n");
     }
-    // The process still runs and reports its state, but its port for other nodes is closed.
+    // The process keeps running and reports its state, but its peer port is closed.
     let first = standing_by[0];
     let get = async |path: &str| reqwest::get(cluster.url(first) + path).await.unwrap().status().as_u16();
     assert_eq!((get("/livez").await, get("/readyz").await, get("/api/v1/kv/color0").await), (200, 503, 503));
@@ -36,10 +36,10 @@ async fn leaders_are_shut_down_one_after_the_other_and_come_back_with_everything
     assert!(TcpStream::connect(cluster.peer_address(first)).is_err());
     let (_, table, _) = cluster.client("status").await;
     assert_eq!(table.matches("stands by").count(), 2, "{table}");
-    // `heal` does not need to reach nodes on standby.
+    // `heal` does not need to reach nodes in standby.
     cluster.done("heal").await;
 
-    // One more node on standby would cost the majority.
+    // Another node in standby would break the quorum.
     let (code, _, stderr) = cluster.client("shutdown coordinator").await;
     assert!(code == 1 && stderr.contains("it takes 3") && stderr.contains("--yes"), "{code}: {stderr}");
     let (code, _, stderr) = cluster.client("shutdown 9").await;
@@ -53,7 +53,7 @@ async fn leaders_are_shut_down_one_after_the_other_and_come_back_with_everything
     let (_, _, stderr) = cluster.client(&format!("restart {first}")).await;
     assert!(stderr.contains("was not shut down"), "{stderr}");
     cluster.replicas_are_equal(&[1, 2, 3, 4, 5]).await;
-    // The leader logs its own activity once a second.
+    // The leader logs its activity once per second.
     let tells = |node| {
         let log = cluster.log(node);
         log.lines().any(|line| line.contains(": leader, ") && line.contains(", forwarded "))

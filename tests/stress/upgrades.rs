@@ -1,6 +1,8 @@
-//! The promise: the nodes get a new release one after another, while clients write. Each can go back until the upgrade is finished.
+//! Rolling upgrade tests: nodes are upgraded one at a time while clients write, and each can be rolled back until the
+//! upgrade is finalized.
 //!
-//! This same program plays the older release. `.ci/mixed` runs the same test with the real one, whose directory is in `OLD_PROGRAMS`.
+//! By default, the current binary emulates the previous release. `.ci/mixed` runs the same tests against the real one,
+//! from the directory in `OLD_PROGRAMS`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -15,13 +17,13 @@ use image_cloud_client::api::fresh_id;
 use image_cloud_client::{ClientSettings, Cluster, NodeAddress};
 use testkit::{PATIENT, TestCluster, from_environment, wait_for};
 
-/// The log is so short that a node that was away gets a snapshot, even from a node of another release.
+/// A log short enough that a restarted node needs a snapshot, possibly from a node of another release.
 const SHORT_LOG: &str = "[log]\nsnapshot_entries = 50\nkeep_entries = 5\n";
 
-/// The level of the last release.
+/// The cluster version of the previous release.
 const PREVIOUS: Level = Level(8);
 
-/// Starts a node with the older release.
+/// Starts a node running the previous release.
 fn spawn_old(cluster: &mut TestCluster, id: u16) {
     let old = old_program();
     let new = std::mem::replace(&mut cluster.program, old);
@@ -42,14 +44,14 @@ async fn old_cluster() -> TestCluster {
     cluster
 }
 
-/// Stops a node, starts it with the other program, and waits until it takes part again.
+/// Restarts a node using `spawn` and waits until it has rejoined.
 async fn replace_program(cluster: &mut TestCluster, id: u16, spawn: fn(&mut TestCluster, u16)) {
     cluster.stop(id).await;
     spawn(cluster, id);
     cluster.settled().await;
 }
 
-/// Writers that add to counters, and count their answers, until they are told to stop.
+/// Background writers that increment a counter and record each acknowledgment until stopped.
 struct Writers {
     stop: Arc<AtomicBool>,
     tasks: Vec<tokio::task::JoinHandle<Vec<Moment>>>,
@@ -76,7 +78,7 @@ impl Writers {
         Writers { stop, tasks }
     }
 
-    /// How many writes were answered.
+    /// Stops the writers and returns the number of acknowledged writes.
     async fn end(self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         let mut answered = Vec::new();
@@ -118,7 +120,7 @@ async fn nodes_get_a_new_release_one_by_one_and_can_go_back() {
     assert_eq!(cluster.client("get sum").await.1.trim(), answered.to_string());
     cluster.done("upgrade finish --yes").await;
 
-    // An older program does not take the data for damaged, but it does not take part.
+    // The old binary exits with a version error instead of reporting the data as corrupt.
     cluster.stop(third).await;
     spawn_old(&mut cluster, third);
     assert_eq!(cluster.ended(third).await.code(), Some(1));
@@ -128,7 +130,7 @@ async fn nodes_get_a_new_release_one_by_one_and_can_go_back() {
     cluster.settled().await;
     cluster.replicas_are_equal(&[1, 2, 3]).await;
 
-    // From here the only way back is the backup.
+    // After finalization, the only way to roll back is to restore the backup.
     (1..=3).for_each(|id| cluster.kill(id));
     std::fs::rename(cluster.directory().join("data"), cluster.directory().join("new")).unwrap();
     let mut restore = Command::new(old_program());
@@ -140,7 +142,8 @@ async fn nodes_get_a_new_release_one_by_one_and_can_go_back() {
     cluster.done("get sum").await;
 }
 
-/// A new cluster begins at the newest level by itself, unless a node runs an older release. Even then a new node can be admitted.
+/// A new cluster starts at the newest cluster version automatically, unless a node runs an older release. Even then, a
+/// new node can be admitted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_begins_with_the_newest_level_that_all_know() {
     let _shared = testkit::MACHINE.read().await;

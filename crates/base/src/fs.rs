@@ -1,22 +1,21 @@
-//! Makes the names of files survive a power cut. A synced file is still lost if the directory that names it was not synced.
+//! Crash-safe directory operations. Even a synced file can be lost on power failure unless its directory is also
+//! synced.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Makes a directory and the missing ones above it, for their owner alone. When this returns, they survive a power cut.
-///
-/// # Errors
-/// The system refuses.
+/// Durably creates a directory and any missing parents, with mode 0700.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    // Nobody puts anything into a directory before this function has returned, so a directory that is not empty was synced.
+    // Callers only write to the directory after this function returns, so a non-empty directory has already been
+    // synced.
     if fs::read_dir(path)?.next().is_some() {
         return Ok(());
     }
-    // Syncs the directories above even if this call has made none: the process that made them may have been killed before it synced them. A
-    // directory on another disk, or one that we may not read, was there before.
+    // Sync the ancestors even if this call created none, since the process that created them may have been killed
+    // before syncing. An ancestor that is on another device or is unreadable must have existed already.
     let path = fs::canonicalize(path)?;
     let disk = fs::metadata(&path)?.dev();
     for above in path.ancestors().skip(1) {
@@ -32,11 +31,11 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Like [`create_directory`], but also closes an existing directory to others. Returns false if that fails, because the directory belongs
-/// to somebody else or its disk keeps no modes.
+/// Like [`create_directory`], but also removes group and other permissions from an existing directory. Returns `false`
+/// if that fails because another user owns the directory or the file system does not support modes.
 ///
 /// # Errors
-/// The system refuses the directory itself.
+/// Fails if the directory cannot be created or inspected.
 pub fn create_private_directory(path: &Path) -> io::Result<bool> {
     const OTHERS: u32 = 0o077;
     create_directory(path)?;
@@ -44,15 +43,12 @@ pub fn create_private_directory(path: &Path) -> io::Result<bool> {
     if mode & OTHERS == 0 {
         return Ok(true);
     }
-    // Some disks accept the new mode and keep the old one, so the mode is read again.
+    // Some file systems silently ignore the new mode, so read it back.
     let _ = fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS));
     Ok(fs::metadata(path)?.mode() & OTHERS == 0)
 }
 
-/// Syncs the directory of a file that was made, renamed or removed.
-///
-/// # Errors
-/// The system refuses.
+/// Syncs the parent directory of a file that was created, renamed or removed.
 pub fn sync_name(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()

@@ -1,4 +1,4 @@
-//! Ids, and small values that many modules share: terms, log positions and loads.
+//! Identifiers and small shared value types: terms, log positions and loads.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A node as people name it: `2` in `cloud-node 2` and in `config/cluster.toml`. From 1 to 65,535.
+/// A node's user-facing ID, from 1 to 65,535: the `2` in `cloud-node 2` and in `config/cluster.toml`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
 pub struct NodeId(pub u16);
@@ -31,9 +31,10 @@ impl FromStr for NodeId {
     }
 }
 
-/// One incarnation of a data directory: drawn at random when the directory is made, so that a node whose disk was wiped is not
-/// taken for the voter it used to be.
-/// In JSON it is its digits: a number of 64 bits is more than most readers of JSON keep.
+/// A random ID assigned when a data directory is created, so that a node whose disk was wiped is not mistaken for the
+/// previous voter.
+///
+/// Encoded as a hex string in JSON, because most JSON parsers cannot represent 64-bit integers exactly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
 #[schema(value_type = String, pattern = "^[0-9a-f]{16}$")]
 pub struct Incarnation(pub u64);
@@ -70,16 +71,16 @@ impl<'de> Deserialize<'de> for Incarnation {
     }
 }
 
-/// A member of the Raft group: the node together with the incarnation of its disk.
+/// A member of the Raft group: a node ID and the incarnation of its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct MemberId {
-    /// The node as people name it.
+    /// The node ID.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
 }
 
-/// Only for tests, including the test suite that the Raft library provides. The number 3 becomes node 3 in incarnation 3.
+/// For tests only, including the Raft library's test suite. Maps 3 to node 3 with incarnation 3.
 impl From<u64> for MemberId {
     fn from(number: u64) -> Self {
         MemberId { node: NodeId(number as u16), incarnation: Incarnation(number) }
@@ -103,7 +104,7 @@ impl fmt::Display for Term {
     }
 }
 
-/// Where a log ends. Ordered as Raft compares logs: by the term of the last entry, then by its index.
+/// The position of a log's last entry. Ordered as in Raft: by the term of the last entry, then by its index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct LogPosition {
     /// Term of the last entry; 0 when the log is empty.
@@ -118,28 +119,28 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// Load of a node, in hundredths of a job per worker: exactly what is printed, so that ranks compare what people see.
+/// A node's load in jobs per worker, rounded to two decimals so that rankings match the displayed values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(from = "f64", into = "f64")]
 #[schema(value_type = f64, minimum = 0)]
 pub struct Load(u32);
 
 impl Load {
-    /// A load of `hundredths` / 100 jobs per worker.
+    /// Creates a load of `hundredths` / 100 jobs per worker.
     pub const fn from_hundredths(hundredths: u32) -> Self {
         Load(hundredths)
     }
 
-    /// The load in hundredths of a job per worker.
+    /// Returns the load in hundredths of a job per worker.
     pub const fn hundredths(self) -> u32 {
         self.0
     }
 }
 
 impl From<f64> for Load {
-    /// Rounds to two decimals. NaN and negative numbers count as 0.
+    /// Rounds to two decimals. NaN and negative values map to 0.
     fn from(jobs_per_worker: f64) -> Self {
-        // A float-to-integer `as` saturates, so a NaN becomes 0 and infinity the largest load.
+        // Float-to-integer casts saturate: NaN becomes 0, and infinity becomes the maximum load.
         Load((jobs_per_worker * 100.0).round() as u32)
     }
 }
@@ -156,8 +157,8 @@ impl fmt::Display for Load {
     }
 }
 
-/// Defines an id type of `$length` bytes. Text and JSON have it as hexadecimal digits, the binary encoding as raw bytes. If people may also
-/// write it in other forms, the last argument is a function that extracts the digits from them.
+/// Defines an ID type of `$length` bytes, encoded as hex in text and JSON and as raw bytes in binary formats. The
+/// optional last argument is a function that extracts the hex digits from alternative input forms.
 macro_rules! hexadecimal_id {
     ($(#[$doc:meta])* $name:ident, $length:literal, $what:literal, $pattern:literal $(, $digits_of:path)?) => {
         $(#[$doc])*
@@ -215,37 +216,37 @@ macro_rules! hexadecimal_id {
 pub(crate) use hexadecimal_id;
 
 hexadecimal_id!(
-    /// One logical request of a client, the same in every attempt: 32 hexadecimal digits or a UUID, in quotes or without.
+    /// Identifies one logical client request across retries: 32 hexadecimal digits or a UUID, optionally quoted.
     RequestId, 16, "a request id", r#"^"?([0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12})"?$"#,
     digits_of_request_id
 );
 hexadecimal_id!(
-    /// The name of a cluster's ledger: BLAKE3-256 of its initial membership, random incarnations included.
+    /// Identifies a cluster's ledger: the BLAKE3-256 hash of its initial membership, including the random incarnations.
     ClusterId, 32, "a cluster id", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
-    /// A user: the hash of the first public keys that were registered.
+    /// Identifies a user: the hash of the public keys they first registered.
     UserId, 32, "a user id", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
-    /// The keys that a user signs and is answered with at present: their hash.
+    /// Identifies a user's current signing and encryption keys by their hash.
     UserKeyId, 8, "the id of a user's keys", "^[0-9A-Fa-f]{16}$"
 );
 hexadecimal_id!(
-    /// A locked image: BLAKE3-256 of its whole header.
+    /// Identifies an encrypted image: the BLAKE3-256 hash of its entire header.
     ImageId, 32, "an image id", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
-    /// The 32 random bytes of one wrap; public.
+    /// The public 32-byte random nonce of one key wrap.
     ImageNonce, 32, "an image nonce", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
-    /// A cluster key, by eight bytes that tell nothing about it.
+    /// Identifies a cluster key with eight bytes that reveal nothing about the key.
     KeyId, 8, "the id of a cluster key", "^[0-9A-Fa-f]{16}$"
 );
 
-/// Strips the dashes of a UUID and the quotes from a request id. Most programs make UUIDs, and the standard of `Idempotency-Key` puts its
-/// value in quotes.
+/// Strips surrounding quotes and UUID dashes from a request ID. Most clients generate UUIDs, and the `Idempotency-Key`
+/// specification quotes the value.
 fn digits_of_request_id(text: &str) -> Cow<'_, str> {
     let bare = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
     let has_dash = |place| matches!(place, 8 | 13 | 18 | 23);
@@ -284,7 +285,7 @@ mod tests {
         assert_eq!(serde_json::from_str::<RequestId>(&json).unwrap(), id);
     }
 
-    /// A request id may also be written as a UUID, and in quotes. Texts that only resemble these forms are refused.
+    /// Near misses of the UUID and quoted forms must be rejected.
     #[test]
     fn a_request_id_may_be_a_uuid_and_in_quotes() {
         let id = "0123456789abcdef0123456789abcdef".parse::<RequestId>().unwrap();
@@ -307,7 +308,7 @@ mod tests {
         assert!(format!("\"{}\"", UserId([7; 32])).parse::<UserId>().is_err(), "other ids have one form");
     }
 
-    /// Many JSON parsers round a number of 64 bits.
+    /// Many JSON parsers lose precision on 64-bit integers.
     #[test]
     fn an_incarnation_is_a_text_in_json() {
         let incarnation = Incarnation(u64::MAX - 1);

@@ -1,7 +1,8 @@
-//! Code that nodes and clients share. This is the lowest layer; the documentation of the crate `image-cloud` lists all layers.
+//! Code shared by nodes and clients. This is the lowest layer; see the `image-cloud` crate documentation for the full
+//! list of layers.
 
-/// Logs a message that only `RUST_LOG=debug` shows. Unlike `log::debug!` it stays in release builds: see `log` in the workspace's
-/// Cargo.toml.
+/// Logs a message at debug level (`RUST_LOG=debug`). Unlike `log::debug!`, it is not compiled out of release builds;
+/// see `log` in the workspace's Cargo.toml.
 #[macro_export]
 macro_rules! verbose {
     ($($text:tt)+) => {

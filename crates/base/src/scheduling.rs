@@ -1,33 +1,34 @@
-//! Tells the system's scheduler which threads work in bulk.
+//! Scheduler hints for threads that do bulk work.
 //!
-//! Threads for heartbeats and Raft run as soon as they wake. Threads that copy or transform bytes in bulk do not interrupt other threads
-//! when they wake, and run on until the scheduler takes the core away. With two cores and fifty clients this raises the throughput by a
-//! sixth.
+//! Heartbeat and Raft threads should run as soon as they wake. Threads that copy or transform bulk data should not
+//! preempt others on wakeup, and should run until their time slice ends. With two cores and 50 clients, this increases
+//! throughput by one sixth.
 
 use thread_priority::{
     NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy, set_thread_priority_and_policy, thread_native_id,
 };
 
-/// The niceness of the lowest priority: such a thread gets only the CPU time that all others leave.
+/// The lowest priority. A thread with this niceness gets only otherwise idle CPU time.
 const LOWEST: i32 = 19;
 
-/// Marks the calling thread as one that moves bytes in bulk (`SCHED_BATCH` of sched(7)). Its niceness stays. If the system refuses, only
-/// the gain in throughput is lost.
+/// Switches the calling thread to `SCHED_BATCH` (see sched(7)) without changing its niceness. Best effort: a failure
+/// only reduces throughput.
 pub fn bulk() {
     // On Linux, `None` means the calling thread, not its process.
     let niceness = rustix::process::getpriority_process(None).unwrap_or(0);
     set_batch_policy(niceness);
 }
 
-/// Marks the calling thread as one that computes in bulk, and only while no other thread needs the CPU.
+/// Switches the calling thread to `SCHED_BATCH` at the lowest priority, so that it yields to all other threads.
 pub fn bulk_in_the_background() {
     set_batch_policy(LOWEST);
 }
 
 fn set_batch_policy(niceness: i32) {
     let policy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
-    // The library also sets a niceness, after the policy. `Max` asks for the best one. The system refuses that to ordinary users, whose
-    // niceness stays as it is; for an administrator it succeeds, and the call below restores the niceness.
+    // The library also sets the niceness after the policy, and `Max` requests the highest priority. That fails for
+    // unprivileged users, leaving the niceness unchanged. For root it succeeds, and the call below restores the
+    // niceness.
     let _ = set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Max, policy);
     if let Err(error) = rustix::process::setpriority_process(None, niceness) {
         verbose!("a thread keeps its niceness: {error}");
@@ -38,7 +39,7 @@ fn set_batch_policy(niceness: i32) {
 mod tests {
     use super::*;
 
-    /// Background threads must give way to all others; other bulk threads must not.
+    /// Background threads must yield to all others, while other batch threads keep their priority.
     #[test]
     fn only_background_threads_get_the_lowest_priority() {
         let policy_after = |prepare: fn()| {

@@ -1,4 +1,5 @@
-//! Ctrl-C and SIGTERM for nodes, their runner and the demo: the first signal means "stop in order", a later one "stop at once".
+//! Ctrl-C and SIGTERM handling for nodes, the runner and the demo. The first signal requests a graceful shutdown, and a
+//! later one forces an immediate exit.
 
 use std::time::Duration;
 
@@ -6,12 +7,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::time::{Moment, now};
 
-/// Signals within this time count as one. `timeout` sends two, some milliseconds apart: one to its command, and one to the process group of
-/// that command. On a busy machine a tenth of a second may lie between them. A person who waits in vain and presses Ctrl-C again takes
-/// longer than this.
+/// Signals within this window are coalesced. `timeout` sends two signals, one to its command and one to the command's
+/// process group. They are usually milliseconds apart, but can be 100 ms apart on a busy machine. A deliberate second
+/// Ctrl-C takes longer than this window.
 const ONE_SIGNAL: Duration = Duration::from_millis(500);
 
-/// Which signal told the process to stop.
+/// The signal that requested a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interrupt {
     /// Ctrl-C.
@@ -21,7 +22,7 @@ pub enum Interrupt {
 }
 
 impl Interrupt {
-    /// The exit code of a run that this signal cut short.
+    /// Returns the exit code for a process interrupted by this signal.
     pub const fn exit_code(self) -> u8 {
         match self {
             Interrupt::Interrupted => 130,
@@ -30,7 +31,7 @@ impl Interrupt {
     }
 }
 
-/// The signals that tell this process to stop.
+/// A debounced listener for shutdown signals.
 #[derive(Debug)]
 pub struct StopSignals {
     interrupt: Signal,
@@ -39,16 +40,16 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Listens from now on.
+    /// Installs the signal handlers.
     ///
     /// # Errors
-    /// The system does not let the process listen to signals.
+    /// Fails if a handler cannot be registered.
     pub fn listen() -> std::io::Result<StopSignals> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         Ok(StopSignals { interrupt, terminate, last: None })
     }
 
-    /// Waits for the next signal. Repetitions of the last one are skipped.
+    /// Waits for the next signal, skipping duplicates within the debounce window.
     pub async fn next(&mut self) -> Interrupt {
         loop {
             let came = tokio::select! {
@@ -62,7 +63,7 @@ impl StopSignals {
     }
 }
 
-/// Whether a signal at `now` is a new one, not a repetition of the last.
+/// Records a signal at `now` and returns true, unless it falls within the debounce window of the previous one.
 fn is_another(last: &mut Option<Moment>, now: Moment) -> bool {
     let is_another = last.is_none_or(|last| now.since(last) >= ONE_SIGNAL);
     if is_another {

@@ -1,10 +1,10 @@
-//! The terminal that a program writes to.
+//! Terminal size detection.
 
 use std::io;
 
 use rustix::termios::tcgetwinsize;
 
-/// The width of the terminal on stdout, in columns; none if stdout is no terminal.
+/// Returns the terminal width in columns, or `None` if stdout is not a terminal.
 pub fn terminal_width() -> Option<u16> {
     let size = tcgetwinsize(io::stdout()).ok()?;
     Some(size.ws_col).filter(|width| *width > 0)

@@ -1,4 +1,4 @@
-//! Reads the clocks, which no other file does, and writes dates for people.
+//! Clock access and timestamp formatting. This is the only module that reads the system clocks.
 
 use std::ops::{Add, Sub};
 use std::sync::OnceLock;
@@ -8,19 +8,19 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-/// A point on this process's monotonic clock, in microseconds since its first reading. Moments of two processes cannot be compared, so
-/// nodes never send each other a time on which a decision depends.
+/// A point on this process's monotonic clock, in microseconds since its first reading. Values from different processes
+/// are not comparable, so no decision depends on one sent by another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// A moment `milliseconds` after the start; for tests and simulations.
+    /// Creates a time `milliseconds` after the origin, for tests and simulations.
     pub const fn from_millis(milliseconds: u64) -> Self {
         Moment(milliseconds * 1000)
     }
 
-    /// Time passed since `earlier`; zero if that lies in the future.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Moment) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
@@ -42,43 +42,44 @@ impl Sub<Duration> for Moment {
     }
 }
 
-/// The monotonic clock, now.
+/// Returns the current monotonic time.
 #[expect(clippy::disallowed_methods, reason = "this file is where the clock is read")]
 pub fn now() -> Moment {
     static START: OnceLock<Instant> = OnceLock::new();
     Moment(START.get_or_init(Instant::now).elapsed().as_micros() as u64)
 }
 
-/// Wall time in milliseconds since 1970, by this machine's clock, which may be wrong. It is for people and reports, and for what this
-/// machine alone signs or keeps. No election depends on it. A node checks signatures, expiry and leases against the date on which the
-/// members agree ([`MajorityClock`](crate::core::ledger::MajorityClock)).
+/// Returns this machine's wall-clock time in Unix milliseconds, which may be wrong.
+///
+/// Use it for display, reports, and data that only this machine signs or stores. Elections never depend on it, and
+/// nodes check signatures, expiry and leases against the [`MajorityClock`](image_cloud_core::ledger::MajorityClock).
 #[expect(clippy::disallowed_methods, reason = "this file is where the clock is read")]
 pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// A date and time for people, in the local time zone, which it names: `2026-11-21 18:49:09 CET`.
+/// Formats a timestamp in the local time zone, e.g. `2026-11-21 18:49:09 CET`.
 pub fn local_date(unix_ms: u64) -> String {
     formatted(unix_ms, "%Y-%m-%d %H:%M:%S %Z", local_zone())
 }
 
-/// A date and time for people, to the millisecond: `2026-11-21 18:49:09.123 CET`.
+/// Formats a timestamp in the local time zone with milliseconds, e.g. `2026-11-21 18:49:09.123 CET`.
 pub fn local_moment(unix_ms: u64) -> String {
     formatted(unix_ms, "%Y-%m-%d %H:%M:%S%.3f %Z", local_zone())
 }
 
-/// The local time of day, for people: `18:49:09.123 CET`.
+/// Formats the local time of day, e.g. `18:49:09.123 CET`.
 pub fn local_time_of_day(unix_ms: u64) -> String {
     formatted(unix_ms, "%H:%M:%S%.3f %Z", local_zone())
 }
 
-/// A date and time for people who may be in another time zone: `2026-11-21 17:49:09 UTC`.
+/// Formats a timestamp in UTC, for users who may be in another time zone, e.g. `2026-11-21 17:49:09 UTC`.
 pub fn utc_date(unix_ms: u64) -> String {
     formatted(unix_ms, "%Y-%m-%d %H:%M:%S %Z", TimeZone::UTC)
 }
 
 fn local_zone() -> TimeZone {
-    // A container may have no time zone.
+    // Containers may have no time zone configured.
     TimeZone::try_system().unwrap_or(TimeZone::UTC)
 }
 

@@ -1,17 +1,20 @@
-//! Histograms with a bucket for each power of two.
+//! A minimal histogram with one bucket per power of two.
 //!
-//! The Raft library counts the sizes of its batches in histograms of the published crate of this name, whose first use computes the
-//! tables of every precision it offers: 26 MiB in each node, a third of its memory, for figures that Image Cloud does not show.
-//! `[patch.crates-io]` in the workspace's Cargo.toml puts this crate in its place. It has what the library calls, counts truly, and is
-//! coarser: a value is told to within a factor of two. It goes when a release of the library does without the tables.
+//! The Raft library records batch sizes with the published crate of the same name, which builds lookup tables for every
+//! supported precision on first use. That costs 26 MiB per node, a third of its memory, for metrics that Image Cloud
+//! does not expose.
+//!
+//! `[patch.crates-io]` in the workspace's Cargo.toml substitutes this crate. It implements only the API that the
+//! library calls. Counts are exact, and values are accurate to within a factor of two. Remove it once the library no
+//! longer needs the tables.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Values from 2^63 on share the last bucket; zero has the first to itself.
+/// The first bucket holds only zero, and the last holds all values from 2^63.
 const BUCKETS: usize = 65;
 
-/// How often each magnitude was recorded. `T` is what the published crate attaches to a period; nothing is attached here.
+/// Counts of recorded values by magnitude. `T` mirrors the published crate's per-period data, and is unused here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; BUCKETS],
@@ -19,30 +22,30 @@ pub struct Histogram<T = ()> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty histogram.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
         Self { counts: [0; BUCKETS], of: PhantomData }
     }
 
-    /// Counts `value` once.
+    /// Records `value` once.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts `value` `count` times.
+    /// Records `count` occurrences of `value`.
     pub fn record_n(&mut self, value: u64, count: u64) {
         let bucket = (u64::BITS - value.leading_zeros()) as usize;
         self.counts[bucket] = self.counts[bucket].saturating_add(count);
     }
 
-    /// How many values were recorded.
+    /// Returns the number of recorded values.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The least value of the bucket in which the share `share` (0 to 1) of all values is reached; 0 when there are none.
+    /// Returns the lower bound of the bucket that contains `share` (0 to 1), or 0 if the histogram is empty.
     #[must_use]
     pub fn percentile(&self, share: f64) -> u64 {
         let rank = (share.clamp(0.0, 1.0) * self.total() as f64).ceil().max(1.0) as u64;
@@ -56,7 +59,7 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// The percentiles that the library prints.
+    /// Returns the percentiles that the Raft library prints.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
@@ -79,7 +82,7 @@ impl<T> Default for Histogram<T> {
     }
 }
 
-/// Percentiles of a histogram, in the unit of what was recorded.
+/// Percentiles of a histogram, in the unit of the recorded values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "p0_1 is the percentile 0.1, p99_9 the percentile 99.9")]
 pub struct PercentileStats {
@@ -101,20 +104,20 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several histograms under their names, shown as a line of percentiles each.
+/// A set of named histograms, displayed as one line of percentiles each.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart {
     lines: Vec<(String, PercentileStats)>,
 }
 
 impl AsciiChart {
-    /// A chart of nothing.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// This chart with one histogram more.
+    /// Adds a histogram to the chart.
     #[must_use]
     pub fn add(mut self, name: &str, histogram: Histogram) -> Self {
         self.lines.push((name.to_owned(), histogram.percentile_stats()));
@@ -135,7 +138,7 @@ impl fmt::Display for AsciiChart {
 mod tests {
     use super::*;
 
-    /// The promise: percentiles are right to within a factor of two, from zero to the greatest value.
+    /// Percentiles are accurate to within a factor of two across the entire `u64` range.
     #[test]
     fn percentiles_are_the_lower_ends_of_powers_of_two() {
         let mut histogram = Histogram::<()>::new();

@@ -1,5 +1,5 @@
-//! Admission of image jobs: how many a node takes, when a refused client should try again, and how a repeated request gets the first answer
-//! without a second job.
+//! Admission control for image jobs: queue and memory limits, retry delays for rejected clients, and a response cache
+//! that deduplicates retried requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -8,25 +8,26 @@ use bytes::Bytes;
 use image_cloud_base::id::{Load, RequestId};
 use image_cloud_base::time::Moment;
 
-/// A finished job.
+/// A completed job.
 #[derive(Clone, Debug)]
 pub struct Done {
-    /// The finished PNG.
+    /// The output PNG.
     pub image: Bytes,
-    /// Time from the job's admission to its finished answer.
+    /// Time from admission to completion.
     pub took: Duration,
 }
 
-/// The limits of the admission, and how the load is measured.
+/// Admission limits and load measurement settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// Image workers.
+    /// Number of image workers.
     pub workers: u32,
-    /// Jobs that may wait per worker.
+    /// Maximum number of queued jobs per worker.
     pub waiting_per_worker: u32,
-    /// Memory for images, in bytes. An image counts from its admission to the end of its job, an answer while it is being sent.
+    /// Memory budget for images, in bytes. An input counts from admission until its job ends; a response counts while
+    /// it is being sent.
     pub transfer_bytes: u64,
-    /// Memory for the answers to repeated requests, in bytes.
+    /// Size of the response cache for retried requests, in bytes.
     pub repeat_bytes: u64,
     /// Load added to the real load, in jobs per worker, to simulate I/O.
     pub simulated_load: f64,
@@ -34,29 +35,29 @@ pub struct Settings {
     pub smoothing: Duration,
 }
 
-/// Why a job is not taken now.
+/// A job rejection due to overload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy {
     /// How long to wait before the next attempt.
     pub retry_after: Duration,
-    /// Which limit was reached, for people.
+    /// Human-readable name of the limit that was reached.
     pub bound: &'static str,
 }
 
-/// What a node does with a job that is offered to it.
+/// The admission decision for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission<A> {
-    /// Take it.
+    /// The job was queued.
     Admitted,
-    /// The same request is being done. Wait for its answer.
+    /// The same request is already in progress; wait for its response.
     InProgress,
-    /// The same request was done before. This is its answer.
+    /// The same request has already completed; holds the cached response.
     Repeated(A),
-    /// Not now.
+    /// The node is overloaded; retry later.
     Busy(Busy),
 }
 
-/// The jobs of one node. `A` is an answer, which must be cheap to clone.
+/// Tracks and admits one node's jobs. `A` is the response type, which must be cheap to clone.
 #[derive(Debug)]
 pub struct Jobs<A> {
     settings: Settings,
@@ -76,25 +77,25 @@ pub struct Jobs<A> {
     answer_bytes: u64,
 }
 
-/// Counters for the status.
+/// Job counters for status reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Jobs that wait.
+    /// Jobs currently queued.
     pub queued: u32,
-    /// Jobs that a worker is doing.
+    /// Jobs currently running.
     pub running: u32,
-    /// Jobs accepted since the start.
+    /// Jobs accepted since startup.
     pub accepted: u64,
-    /// Jobs done since the start.
+    /// Jobs completed since startup.
     pub done: u64,
-    /// Jobs refused since the start.
+    /// Jobs rejected since startup.
     pub refused: u64,
-    /// Answers from the cache since the start.
+    /// Response cache hits since startup.
     pub repeated: u64,
 }
 
 impl<A: Clone> Jobs<A> {
-    /// An idle node.
+    /// Creates a controller with no jobs.
     pub fn new(settings: Settings, now: Moment) -> Self {
         Jobs {
             smoothed: settings.simulated_load,
@@ -115,7 +116,8 @@ impl<A: Clone> Jobs<A> {
         }
     }
 
-    /// Offers a job whose image has `bytes` bytes. An admitted job must end with exactly one [`Jobs::finish`].
+    /// Tries to admit a job with an image of `bytes` bytes. Each admitted job must end with exactly one call to
+    /// [`Jobs::finish`].
     pub fn offer(&mut self, now: Moment, id: RequestId, bytes: u64) -> Admission<A> {
         if let Some((answer, _)) = self.answers.get(&id) {
             self.repeated += 1;
@@ -126,7 +128,7 @@ impl<A: Clone> Jobs<A> {
         }
         let limit = self.settings.workers * (1 + self.settings.waiting_per_worker);
         let full = self.queued + self.running >= limit;
-        // A job is always taken if it is the only one, however large: the limit for a single original is checked elsewhere.
+        // A sole job is always admitted regardless of size. The per-image size limit is enforced elsewhere.
         let over = self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;
         if full || over {
             self.refused += 1;
@@ -141,15 +143,15 @@ impl<A: Clone> Jobs<A> {
         Admission::Admitted
     }
 
-    /// A worker takes a queued job.
+    /// Records that a worker started a queued job.
     pub fn start(&mut self, now: Moment) {
         self.observe(now);
         self.queued = self.queued.saturating_sub(1);
         self.running += 1;
     }
 
-    /// Ends an admitted job of `bytes` bytes. `phase` says how far it had come. `answer`, with its size in bytes, is stored for repeated
-    /// requests.
+    /// Ends an admitted job and releases its `bytes`. `phase` is the phase that the job reached. `answer` holds the
+    /// response and its size in bytes, and is cached for retries.
     pub fn finish(&mut self, now: Moment, id: RequestId, bytes: u64, phase: Phase, answer: Option<(A, u64)>) {
         self.observe(now);
         self.in_progress.remove(&id);
@@ -167,18 +169,18 @@ impl<A: Clone> Jobs<A> {
         }
     }
 
-    /// Counts the memory of an answer of `bytes` bytes that is being sent. The answer itself is never refused, because its job was
-    /// admitted. But while it counts, fewer new jobs are admitted.
+    /// Reserves memory for a response that is being sent. Never fails, because the job was already admitted, but the
+    /// reservation limits new admissions.
     pub fn begin_sending(&mut self, bytes: u64) {
         self.reserved_bytes += bytes;
     }
 
-    /// Frees that memory. Called when the answer was sent, or its reader has gone.
+    /// Releases a response's memory after it was sent or the client disconnected.
     pub fn end_sending(&mut self, bytes: u64) {
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes);
     }
 
-    /// The load at this instant, in jobs per worker.
+    /// The instantaneous load, in jobs per worker.
     pub fn pressure(&self) -> Load {
         Load::from(self.instant_load())
     }
@@ -189,7 +191,6 @@ impl<A: Clone> Jobs<A> {
         Load::from(self.smoothed)
     }
 
-    /// The counters.
     pub fn counters(&self) -> Counters {
         Counters {
             queued: self.queued,
@@ -205,7 +206,7 @@ impl<A: Clone> Jobs<A> {
         f64::from(self.queued + self.running) / f64::from(self.settings.workers.max(1)) + self.settings.simulated_load
     }
 
-    /// Brings the smoothed load up to date. The load at this instant counts for the time since the last call.
+    /// Updates the moving average, weighting the instantaneous load by the time since the last update.
     fn observe(&mut self, now: Moment) {
         let elapsed = now.since(self.smoothed_at).as_secs_f64();
         let weight = 1.0 - (-elapsed / self.settings.smoothing.as_secs_f64().max(1e-6)).exp();
@@ -213,7 +214,8 @@ impl<A: Clone> Jobs<A> {
         self.smoothed_at = now;
     }
 
-    /// When a refused client should try again: after half the time that the present jobs will take, but between 10 ms and 1 s.
+    /// Retry delay for a rejected client: half the estimated time to drain the current jobs, clamped to between 10 ms
+    /// and 1 s.
     fn drain_time(&self) -> Duration {
         let waiting = self.mean_job * (self.queued + self.running) / self.settings.workers.max(1);
         (waiting / 2).clamp(Duration::from_millis(10), Duration::from_secs(1))
@@ -235,14 +237,14 @@ impl<A: Clone> Jobs<A> {
     }
 }
 
-/// Where an admitted job stood when it ended.
+/// The phase that an admitted job was in when it ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// No worker had taken it: the client has gone, or the upload failed.
+    /// Never started, because the client disconnected or the upload failed.
     Queued,
-    /// A worker had it.
+    /// Started by a worker.
     Running {
-        /// The worker's time.
+        /// Processing time on the worker.
         took: Duration,
     },
 }

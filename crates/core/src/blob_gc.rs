@@ -1,9 +1,9 @@
 //! Garbage collection of blobs: decides which unreferenced blobs to quarantine and which to delete.
 //!
-//! A missing reference does not prove that a blob is garbage: the ledger may come from an older backup, or a wrong clock may have expired
-//! every offer. So only an explicit withdrawal deletes a blob directly. Any other unreferenced blob spends [`QUARANTINE_PERIOD`] in
-//! quarantine first, and is restored if the ledger references it again. The period counts the node's running time, so neither downtime
-//! nor a clock jump shortens it.
+//! A missing reference does not prove that a blob is garbage: the ledger may come from an older backup, or a wrong
+//! clock may have expired every offer. So only an explicit withdrawal deletes a blob directly. Any other unreferenced
+//! blob spends [`QUARANTINE_PERIOD`] in quarantine first, and is restored if the ledger references it again. The period
+//! counts the node's running time, so neither downtime nor a clock jump shortens it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub struct UnreferencedBlob {
     pub is_quarantined: bool,
 }
 
-/// What to do with an unreferenced blob.
+/// Garbage collection action for an unreferenced blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Quarantine,
@@ -45,7 +45,8 @@ pub struct Collector {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Timer {
-    /// Identifies the stay in quarantine: another node that shares the directory may restore the blob and quarantine it again.
+    /// Identifies this quarantine period: another node that shares the directory may restore the blob and quarantine it
+    /// again.
     modified: Date,
     elapsed_ms: u64,
 }

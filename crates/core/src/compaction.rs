@@ -1,36 +1,37 @@
-//! Decides when the log is replaced by a snapshot: by its length, and by the age of the last snapshot.
+//! Log compaction policy: triggers a snapshot based on log growth and the age of the last snapshot.
 
 use std::time::Duration;
 
 use image_cloud_base::time::Moment;
 
-/// The most entries that the log grows by, however large the state is. A node keeps some 56 bytes in memory for each, and reads all of them
-/// when it starts.
+/// Hard cap on entries between snapshots, regardless of state size. Each entry costs about 56 bytes of memory and is
+/// read at startup.
 const MOST_ENTRIES: u64 = 1_000_000;
 
-/// When a snapshot is made. But the log must first grow by the size of the state, or a large state would be written again and again.
+/// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
+/// avoids repeatedly rewriting a large state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Entries that the log may grow by after a snapshot.
+    /// Maximum number of entries since the last snapshot.
     pub entries: u64,
-    /// Bytes that the log may grow by after a snapshot.
+    /// Maximum number of log bytes since the last snapshot.
     pub bytes: u64,
-    /// Greatest age of a snapshot, if anything was written since then.
+    /// Maximum snapshot age. Applies only if entries were written since the snapshot.
     pub age: Duration,
 }
 
-/// What the node sees of its log and its state at one moment. Both `applied` and `snapshot` count entries from the beginning of the log.
+/// Point-in-time log and state sizes. `applied` and `snapshot` count entries from the start of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Bytes that the log has now.
+    /// Current size of the log, in bytes.
     pub held: u64,
-    /// Bytes that were ever written to the log.
+    /// Total bytes ever written to the log.
     pub written: u64,
     /// Size of the ledger, in bytes.
     pub state: u64,
-    /// Entries that are applied.
+    /// Number of applied entries.
     pub applied: u64,
-    /// Entries that the last snapshot covers.
+    /// Number of entries covered by the last snapshot.
     pub snapshot: u64,
 }
 
@@ -38,24 +39,24 @@ pub struct Seen {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compaction {
     limits: Limits,
-    /// Entries that the last snapshot covers.
+    /// Number of entries covered by the last snapshot.
     snapshot: u64,
-    /// Bytes that had been written to the log when the last snapshot was begun.
+    /// Total bytes written to the log when the last snapshot started.
     written: u64,
-    /// When the last snapshot was finished.
+    /// When the last snapshot completed.
     since: Moment,
-    /// Bytes that had been written when the present snapshot was requested; `None` while no snapshot is being made.
+    /// Total bytes written when the in-progress snapshot was requested, or `None` if there is none.
     requested: Option<u64>,
 }
 
 impl Compaction {
-    /// The bytes that are in the log at the start count as written since the last snapshot.
+    /// Creates the policy. Bytes already in the log count as written since the last snapshot.
     pub fn new(limits: Limits, now: Moment, seen: Seen) -> Self {
         let written = seen.written - seen.held;
         Compaction { limits, snapshot: seen.snapshot, written, since: now, requested: None }
     }
 
-    /// Whether to make a snapshot. Each is requested once, and the next one only after it is finished.
+    /// Returns `true` if a snapshot should start now. At most one snapshot is in progress at a time.
     pub fn step(&mut self, now: Moment, seen: Seen) -> bool {
         if seen.snapshot > self.snapshot {
             self.snapshot = seen.snapshot;
@@ -88,8 +89,8 @@ mod tests {
         Compaction::new(LIMITS, Moment(0), seen(0, 0, 0, 0))
     }
 
-    /// There is one snapshot for every [`Limits::bytes`] of log, however long it takes to make, and however much of the log is kept
-    /// afterwards.
+    /// One snapshot is taken per [`Limits::bytes`] of log, regardless of how long it takes and how much log is retained
+    /// afterward.
     #[test]
     fn a_snapshot_is_requested_once_when_the_log_is_large() {
         let mut compaction = begun();
@@ -103,7 +104,7 @@ mod tests {
         );
         assert!(!compaction.step(now, seen(5999, 0, 59, 50)));
         assert!(compaction.step(now, seen(6000, 0, 60, 50)));
-        // A snapshot that the leader sent counts, too.
+        // A snapshot installed by the leader also resets the counters.
         assert!(!compaction.step(now, seen(6100, 0, 61, 61)));
     }
 

@@ -1,5 +1,5 @@
-//! Simulates failures. At regular intervals a random draw decides whether the node fails, which means that it ignores all others for a
-//! while.
+//! Failure injection. At a fixed interval, a random trial decides whether the node simulates a failure by ignoring all
+//! communication for a while.
 
 use std::time::Duration;
 
@@ -9,42 +9,39 @@ use rand::{RngExt, SeedableRng};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// Whether the node fails at random. A command to fail works in either case.
+    /// Enables random failures. Explicit failure commands work regardless.
     pub random: bool,
-    /// The time between two draws.
+    /// Interval between random trials.
     pub every: Duration,
-    /// The probability of a failure at each draw.
+    /// Probability of a failure per trial.
     pub probability: f64,
-    /// Shortest random failure.
+    /// Minimum duration of a random failure.
     pub shortest: Duration,
-    /// Longest random failure.
+    /// Maximum duration of a random failure.
     pub longest: Duration,
 }
 
-/// What can happen.
+/// An input to the failure injector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Time passes.
+    /// Timer tick.
     Tick,
-    /// A command to fail for this time. If the node has failed already, the time starts anew.
+    /// Fail for the given duration. Restarts the timer if the node has already failed.
     Command(Duration),
-    /// A command to end the failure now. Without a failure it does nothing.
+    /// End the current failure. A no-op if there is none.
     End,
 }
 
-/// What is to be done.
+/// A side effect requested by the failure injector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Ignore all communication from now on.
-    Fail {
-        /// For how long.
-        duration: Duration,
-    },
-    /// The failure is over: recover.
+    /// Start ignoring all communication.
+    Fail { duration: Duration },
+    /// The failure has ended; start recovery.
     Recover,
 }
 
-/// The failure simulation of one node.
+/// One node's failure injection state machine.
 #[derive(Clone, Debug)]
 pub struct Failures {
     settings: Settings,
@@ -54,13 +51,13 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// The first draw comes after one full interval.
+    /// Creates the injector. The first trial runs after one full interval.
     pub fn new(settings: Settings, seed: u64, now: Moment) -> Self {
         let next_draw = now + settings.every;
         Failures { settings, random: SmallRng::seed_from_u64(seed), next_draw, failed_until: None }
     }
 
-    /// Takes one input.
+    /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         match input {
             Input::Command(duration) => self.fail(now, duration),

@@ -1,40 +1,41 @@
-//! Group commit, **pure**: how long a leader waits for more writes before it proposes an entry.
+//! Pure group commit policy: decides how long the leader waits for more writes before proposing an entry.
 //!
-//! Each entry costs a sync on every disk, a message to each follower and a wake-up of every thread on the way, however many writes it has.
-//! Clients whose writes were just answered usually write again, a moment after the clients whose writes were waiting. So the leader waits
-//! for both groups. It expects as many writes as the last entry had, plus as many as were unanswered when that entry was done. If all of
-//! them come, one entry has the writes of both groups, which would otherwise take turns. If they do not come, the wait ends after twice the
-//! time that the last entry took.
+//! Regardless of its size, each entry costs an fsync on every disk, a message to each follower and a wakeup of every
+//! thread involved. Clients that just received a response usually write again, shortly after the writes that were
+//! already queued. The leader waits for both groups: it expects the size of the last batch plus the number of writes
+//! that were queued when that batch completed. If they all arrive, one entry serves two groups that would otherwise
+//! alternate. If not, the wait ends after twice the latency of the last entry.
 //!
-//! The writes of one message ([`Bulk`](crate::protocol::kv::Bulk)) count as one here, because their clients are answered together.
+//! The writes in one [`Bulk`](image_cloud_base::protocol::kv::Bulk) message count as a single write, because their
+//! clients get their responses together.
 //!
-//! One entry is in flight at a time. Two, each with half of the writes, are no faster, even with hundreds of clients.
+//! Only one entry is in flight at a time. Pipelining two half-sized entries is no faster, even with hundreds of
+//! clients.
 //!
-//! The leader cannot distinguish clients that wait for each answer from clients that do not. If many of the latter write at once, an entry
-//! has three times as many writes, and a write takes up to four times as long as an entry instead of twice.
+//! The leader cannot distinguish closed-loop from open-loop clients. Under heavy open-loop load, batches are three
+//! times as large, and write latency is up to four times the entry latency instead of twice.
 
 use std::time::Duration;
 
-/// With fewer expected writes than this, the leader does not wait, so that a single client is answered at once.
+/// The leader does not wait if it expects fewer writes than this, so a single client sees no added latency.
 const FEWEST_EXPECTED: usize = 8;
 
-/// The leader does not wait if the wait would be shorter than this, because timers have a resolution of a millisecond.
+/// Shorter waits are skipped, because timers have millisecond resolution.
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 
-/// The longest wait for more writes.
+/// Upper bound on the wait for more writes.
 const LONGEST_WAIT: Duration = Duration::from_millis(5);
 
-/// How many writes the leader expects for the next entry, and how long it waits for them.
+/// The expected size of the next batch and the time to wait for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupCommit {
-    /// The number of writes that the leader expects.
     expected: usize,
     max_wait: Duration,
 }
 
 impl GroupCommit {
-    /// How much longer the leader waits for more writes; `None` if it proposes the entry at once. `gathered` writes are here, and the wait
-    /// has lasted for `waited`.
+    /// Returns how much longer to wait for more writes, or `None` to propose immediately. `gathered` is the current
+    /// batch size and `waited` is the time spent waiting so far.
     pub fn wait(&self, gathered: usize, waited: Duration) -> Option<Duration> {
         if self.expected < FEWEST_EXPECTED || gathered >= self.expected || self.max_wait < SHORTEST_WAIT {
             return None;
@@ -42,7 +43,7 @@ impl GroupCommit {
         self.max_wait.checked_sub(waited).filter(|left| !left.is_zero())
     }
 
-    /// An entry of `writes` writes is done, and took `took`. `others` more writes wait already.
+    /// Records a completed entry: its batch size, its latency and the number of writes already queued behind it.
     pub fn entry_done(&mut self, writes: usize, took: Duration, others: usize) {
         *self = GroupCommit { expected: writes + others, max_wait: (2 * took).min(LONGEST_WAIT) };
     }
@@ -78,7 +79,7 @@ mod tests {
         assert_eq!(after(8, 1000 * MS, 8).wait(8, Duration::ZERO), Some(LONGEST_WAIT));
     }
 
-    /// The leader waits only once for clients that have gone away.
+    /// The leader waits only once for clients that stopped writing.
     #[test]
     fn clients_that_did_not_come_are_not_expected_again() {
         let mut group_commit = after(32, MS, 32);

@@ -1,10 +1,10 @@
-//! The pure cores: state machines without a clock, without I/O and without a framework. Their only randomness comes from a seeded
-//! generator. No core imports another.
+//! Pure state machines ("cores") with no clock, I/O or framework dependencies. All randomness comes from a seeded
+//! generator, and no core imports another.
 //!
-//! Cores that act over time have `step(now, input) -> effects`: election, liveness, presence, recovery, failure, placement, compaction,
-//! blob_gc. The others have ordinary calls: the replicated state (`ledger`), the admission of jobs (`jobs`), simulated faults of links (`faults`),
-//! changes of the members (`membership`), how long a leader waits for more writes (`group_commit`), and where a refused caller is sent
-//! (`redirect`).
+//! Time-driven cores expose `step(now, input) -> effects`: `election`, `liveness`, `presence`, `recovery`, `failure`,
+//! `placement`, `compaction` and `blob_gc`. The others use plain method calls: the replicated state (`ledger`), job
+//! admission (`jobs`), network fault injection (`faults`), membership changes (`membership`), write batching
+//! (`group_commit`) and leader redirects (`redirect`).
 
 pub mod admission;
 pub mod blob_gc;

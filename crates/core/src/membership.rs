@@ -1,12 +1,12 @@
-//! The members of the cluster, and whether they may be changed at this moment. **Pure**: what the leader knows goes in, a plan or a refusal
-//! comes out.
+//! Pure membership change planning: turns the leader's view of the cluster and a change request into a plan or an
+//! error.
 //!
-//! People name nodes, but Raft counts members, each of which is a node in one incarnation. A node that is being replaced has two members at
-//! once, so each rule says which one it means.
+//! Operators refer to nodes, but Raft counts members, i.e. node incarnations. A node that is being replaced has two
+//! members at the same time, so each rule states which one it applies to.
 //!
-//! A replacement is one joint change of the voters. If the new member were added first and the old one removed afterwards, a cluster of
-//! three would for a while have four voters, one of them dead. A new member that does not catch up in time stays a learner, so that the
-//! next attempt need not copy everything again.
+//! A replacement is a single joint consensus change. Adding the new member and then removing the old one would
+//! temporarily give a three-node cluster four voters, one of them dead. A new member that does not catch up in time
+//! remains a learner, so that the next attempt need not copy everything again.
 
 pub mod connection_policy;
 
@@ -20,42 +20,41 @@ use image_cloud_base::protocol::membership::{
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use thiserror::Error;
 
-/// The membership as one node knows it: the latest one in its log, which may not be committed yet. [`places`](Self::places) also has the
-/// members of the last committed one.
+/// The latest membership in a node's log, which may not be committed yet. [`places`](Self::places) also includes the
+/// members of the last committed membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The addresses of every member.
     pub places: BTreeMap<MemberId, Place>,
-    /// The voters. While they change, these are the voters before the change and those after it.
+    /// The voters. During joint consensus, the union of the old and new voters.
     pub voters: BTreeSet<MemberId>,
-    /// The voters after the change that is under way. Without a change, the same as `voters`.
+    /// The voters after the in-progress change. Equal to `voters` if there is none.
     pub next_voters: BTreeSet<MemberId>,
-    /// Incarnations that were members and can never be again.
+    /// Removed incarnations, which can never rejoin.
     pub removed: BTreeSet<MemberId>,
-    /// Entries of the log up to and including the latest membership; 0 before the cluster has begun.
+    /// Log length up to and including the latest membership entry, or 0 before bootstrap.
     pub log_length: u64,
 }
 
 impl Membership {
-    /// Whether the node knows no membership: the cluster has not begun, or the node has not joined it yet.
+    /// Whether no membership is known, because the cluster is not bootstrapped or this node has not joined yet.
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }
 
-    /// Whether a change of voters has begun and is not finished.
+    /// Whether a joint consensus change is in progress.
     pub fn is_changing(&self) -> bool {
         self.voters != self.next_voters
     }
 
-    /// Voter or learner; `None` if it is no member.
+    /// Returns the member's role, or `None` for a non-member.
     pub fn role(&self, member: MemberId) -> Option<MemberRole> {
         self.places
             .contains_key(&member)
             .then(|| if self.voters.contains(&member) { MemberRole::Voter } else { MemberRole::Learner })
     }
 
-    /// The member that people mean when they name a node: its voter, or during a joint change its future voter. Without either, its
-    /// learner.
+    /// Resolves a node ID to a member: the node's voter (the incoming one during joint consensus), or else its learner.
     pub fn member_named(&self, node: NodeId) -> Option<MemberId> {
         let of_node = |member: &&MemberId| member.node == node;
         let last = |members: &BTreeSet<MemberId>| members.iter().rfind(of_node).copied();
@@ -67,13 +66,13 @@ impl Membership {
         self.places.keys().map(|member| member.node).collect()
     }
 
-    /// The addresses of the member that [stands for](Self::member_named) the node.
+    /// Returns the addresses of the member that `node` [resolves to](Self::member_named).
     pub fn place_of(&self, node: NodeId) -> Option<&Place> {
         self.places.get(&self.member_named(node)?)
     }
 
-    /// The place, with the date since when the member is there. A member that keeps its addresses keeps its date. Any other gets
-    /// `now_unix_ms`.
+    /// Returns the addresses with the time at which the member started using them: the existing timestamp if they are
+    /// unchanged, otherwise `now_unix_ms`.
     pub fn dated(&self, member: MemberId, place: Place, now_unix_ms: u64) -> Place {
         let known = self.places.get(&member).filter(|known| known.is_at(&place));
         Place { since_unix_ms: known.map_or(Some(now_unix_ms), |known| known.since_unix_ms), ..place }
@@ -84,7 +83,7 @@ impl Membership {
     }
 }
 
-/// A request whose fields are valid. Whether the membership permits it is checked later.
+/// A well-formed change request that has not yet been checked against the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValidRequest {
     Remove {
@@ -96,16 +95,13 @@ pub enum ValidRequest {
         change: Change,
         node: NodeId,
         place: Place,
-        /// How long the new member may take to catch up.
+        /// Timeout for the new member to catch up.
         wait: Duration,
     },
 }
 
 impl ValidRequest {
-    /// Checks the fields of a request.
-    ///
-    /// # Errors
-    /// [`InvalidRequest`].
+    /// Validates the fields of a request.
     pub fn of(request: &ChangeRequest) -> Result<ValidRequest, InvalidRequest> {
         let ChangeRequest { change, node, address, peer_address, wait_ms } = request.clone();
         if node.0 == 0 {
@@ -134,7 +130,7 @@ impl ValidRequest {
     }
 }
 
-/// Why a request is invalid, whatever the membership is.
+/// A malformed change request.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidRequest {
     #[error("nodes have numbers from 1")]
@@ -151,22 +147,22 @@ pub enum InvalidRequest {
     Unreachable { address: String },
 }
 
-/// What the leader knows when it is asked for a change.
+/// The leader's view of the cluster when a change is requested.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
     pub membership: &'a Membership,
     /// The leader itself.
     pub me: MemberId,
-    /// Voters that answer at this moment, the leader included.
+    /// Currently reachable voters, including the leader.
     pub live: &'a BTreeSet<MemberId>,
 }
 
-/// How a change is made.
+/// The steps that carry out a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Plan {
-    /// The leader itself is to leave. It hands over, and the next leader makes the change.
+    /// The leader itself is leaving. It transfers leadership, and the next leader makes the change.
     HandOverFirst,
-    /// Add the member as a learner, wait until it has caught up, then make it a voter in place of `leaves`.
+    /// Add the member as a learner, wait for it to catch up, then promote it to voter in place of `leaves`.
     TakeIn {
         member: MemberId,
         place: Place,
@@ -182,7 +178,7 @@ pub enum Plan {
     },
 }
 
-/// Why a change is not made.
+/// The reason why a membership change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChangeRefused {
     #[error("there is no node {node} in the cluster, its nodes are {known}; `client members add` takes a new one in")]
@@ -206,13 +202,13 @@ pub enum ChangeRefused {
          first, or remove one that is gone"
     )]
     LosesQuorum { voters: usize, live: usize, needed: usize, missing: String },
-    /// A node may join only with an empty log. This one has a log from another membership.
+    /// Only a node with an empty log can join. This one has a log from a different membership.
     #[error(
         "node {} at that address is not empty: its log has {entries} entries and its data directory ({member}) is no member; \
          start it with an empty directory and --join", .member.node
     )]
     NotEmpty { member: MemberId, entries: u64 },
-    /// A removed incarnation cannot join again, because its data may lack votes that it has given.
+    /// A removed incarnation cannot rejoin, because its data may lack votes that it has cast.
     #[error("node {} ({member}) was removed from the cluster: start it with an empty directory and --join", .member.node)]
     WasRemoved { member: MemberId },
     #[error("at that address answers node {found}, not node {wanted}")]
@@ -242,10 +238,7 @@ impl ChangeRefused {
     }
 }
 
-/// Makes the checks that are possible before the node at the new address has introduced itself.
-///
-/// # Errors
-/// [`ChangeRefused`].
+/// Runs the checks that do not require contacting the node at the new address.
 pub fn check(
     situation: Situation<'_>,
     change: Change,
@@ -286,9 +279,6 @@ pub fn check(
 }
 
 /// Plans the removal of a node.
-///
-/// # Errors
-/// [`ChangeRefused`].
 pub fn plan_removal(situation: Situation<'_>, node: NodeId) -> Result<Plan, ChangeRefused> {
     check(situation, Change::Remove, node, None)?;
     let leaves = situation.membership.members_of(node);
@@ -299,10 +289,8 @@ pub fn plan_removal(situation: Situation<'_>, node: NodeId) -> Result<Plan, Chan
     Ok(if leaves.contains(&situation.me) { Plan::HandOverFirst } else { Plan::Remove { leaves } })
 }
 
-/// Plans how the node at `place` joins, or how its member moves there. `found` is the introduction of the node that answers there.
-///
-/// # Errors
-/// [`ChangeRefused`].
+/// Plans adding the node at `place`, or moving its member there. `found` is the introduction received from that
+/// address.
 pub fn plan_admission(
     situation: Situation<'_>,
     change: Change,
@@ -325,7 +313,7 @@ pub fn plan_admission(
         (Some(MemberRole::Voter), Some(known)) => {
             return Ok(Plan::Move { member, place: Place { since_unix_ms: known.since_unix_ms, ..place } });
         }
-        // An interrupted change has left this learner. Continue from there.
+        // Resume an interrupted change that left this learner behind.
         (Some(MemberRole::Learner), _) => {}
         _ if found.last_log.length > 0 => {
             return Err(ChangeRefused::NotEmpty { member, entries: found.last_log.length });
@@ -339,8 +327,7 @@ pub fn plan_admission(
     Ok(if gives_way { Plan::HandOverFirst } else { Plan::TakeIn { member, place, leaves } })
 }
 
-/// Checks that enough of the future voters answer now to commit entries. The new voter `joining` has just introduced itself, so it counts
-/// as answering.
+/// Checks that a quorum of the resulting voters is reachable. `joining` has just responded, so it counts as reachable.
 fn keeps_quorum(
     situation: Situation<'_>,
     joining: Option<MemberId>,
@@ -357,8 +344,7 @@ fn keeps_quorum(
     Err(ChangeRefused::LosesQuorum { voters: after.len(), live, needed, missing: format!("node {missing}") })
 }
 
-/// The voters that have lost their data, if those that still have it are no majority; otherwise none. Without a majority the cluster can
-/// commit nothing.
+/// Returns the voters that lost their data if the remaining voters cannot form a quorum, and an empty list otherwise.
 pub fn lost_majority(voters: &BTreeSet<MemberId>, lost: &BTreeSet<MemberId>) -> Vec<NodeId> {
     let lost: Vec<NodeId> = voters.intersection(lost).map(|member| member.node).collect();
     let is_majority_left = voters.len() - lost.len() >= majority(voters.len());
@@ -382,7 +368,7 @@ mod tests {
         Place::new(address(port), address(port + 1000))
     }
 
-    /// Nodes 1 to `voters`, each in its first incarnation, at 8001, 8002, ...
+    /// Returns a membership of nodes 1 to `voters`, each in its first incarnation, on ports 8001, 8002 and so on.
     fn membership(voters: u16) -> Membership {
         let places: BTreeMap<_, _> = (1..=voters).map(|node| (member(node, 1), place(8000 + node))).collect();
         let members: BTreeSet<_> = places.keys().copied().collect();
@@ -454,7 +440,7 @@ mod tests {
         assert_eq!(since(&one, place(8001)), Some(5));
     }
 
-    /// A new incarnation replaces the old one, whether the old one still answers or not.
+    /// A new incarnation replaces the old one whether or not the old one is reachable.
     #[test]
     fn a_new_node_joins_and_a_new_incarnation_replaces_the_old_one() {
         let three = membership(3);
@@ -472,7 +458,7 @@ mod tests {
         assert_eq!(admit(&three, &[1, 3], Change::Replace, 2, 8002, empty(2, 9, 8002)), taken(2, 9, &old, 8002));
     }
 
-    /// The refusal names the unknown node, the present member or the overlapping address.
+    /// The error identifies the unknown node, the existing member or the conflicting address.
     #[test]
     fn a_refusal_names_the_node_or_the_address() {
         let three = membership(3);
@@ -494,7 +480,7 @@ mod tests {
         assert_eq!(text, "at that address answers node 5, not node 4");
     }
 
-    /// A node with a log can join only if it is the learner of an interrupted change.
+    /// A node with a log can join only if it is the learner from an interrupted change.
     #[test]
     fn a_node_with_a_log_or_a_removed_incarnation_cannot_join() {
         let mut three = membership(3);
@@ -521,7 +507,8 @@ mod tests {
         assert_eq!(plan, Ok(Plan::Move { member: member(2, 1), place: place(8012) }));
     }
 
-    /// The last voter cannot be removed, nor one that the quorum needs at this moment. The leader hands over before it is removed.
+    /// Neither the last voter nor a voter currently needed for quorum can be removed. The leader transfers leadership
+    /// before its own removal.
     #[test]
     fn no_change_loses_the_last_voter_or_the_quorum() {
         assert_eq!(remove(&membership(1), &[1], 1), Err(ChangeRefused::LastVoter { node: NodeId(1) }));
@@ -550,7 +537,7 @@ mod tests {
         assert_eq!(replaced, Ok(Plan::HandOverFirst));
     }
 
-    /// If two of three nodes have lost their data, the third can commit nothing alone.
+    /// If two of three nodes have lost their data, the third cannot commit alone.
     #[test]
     fn a_majority_is_lost_if_too_few_voters_have_their_data() {
         let (three, five) = (live(&[1, 2, 3]), live(&[1, 2, 3, 4, 5]));
@@ -573,7 +560,8 @@ mod tests {
         assert_eq!(remove(&three, &[1, 2, 3], 2), Err(ChangeRefused::Unfinished));
     }
 
-    /// While a node is replaced, its id means the old incarnation until the joint change begins, and then the new one.
+    /// During a replacement, the node ID resolves to the old incarnation until joint consensus starts, and to the new
+    /// one afterward.
     #[test]
     fn a_node_id_means_the_voter_and_then_its_replacement() {
         let mut three = membership(3);

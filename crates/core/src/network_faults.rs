@@ -1,4 +1,4 @@
-//! Simulated faults of the links between nodes: whether a message passes, is delayed or is lost.
+//! Network fault injection: decides whether a message between nodes is delivered, delayed or dropped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use image_cloud_base::time::Moment;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-/// The direction of a message, as this node sees it.
+/// Message direction, relative to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// From the peer.
@@ -18,45 +18,45 @@ pub enum Direction {
     Out,
 }
 
-/// What becomes of a message.
+/// The fate of a single message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It passes.
+    /// Deliver immediately.
     Pass,
-    /// It passes, but not before this moment.
+    /// Deliver after a delay.
     Late {
-        /// When it arrives.
+        /// Earliest delivery time.
         due: Moment,
     },
-    /// It is lost without an error.
+    /// Drop silently.
     Drop,
 }
 
-/// The faults of one node's links.
+/// The faults injected on one node's network links.
 #[derive(Clone, Debug)]
 pub struct Faults {
-    /// Every peer, with the fault of its link; `None` if the link is healthy.
+    /// The fault on the link to each peer, or `None` if the link is healthy.
     links: BTreeMap<NodeId, Option<LinkFault>>,
     random: SmallRng,
 }
 
 impl Faults {
-    /// Links to these peers, all healthy.
+    /// Creates a table with a healthy link to each peer.
     pub fn new(peers: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         let links = peers.into_iter().map(|peer| (peer, None)).collect();
         Faults { links, random: SmallRng::seed_from_u64(seed) }
     }
 
-    /// Sets the peers. Those that stay keep their faults.
+    /// Replaces the peer set. Remaining peers keep their faults.
     pub fn know(&mut self, peers: impl IntoIterator<Item = NodeId>) {
         let mut before = std::mem::take(&mut self.links);
         self.links = peers.into_iter().map(|peer| (peer, before.remove(&peer).flatten())).collect();
     }
 
-    /// Replaces all faults by these. If one of them is invalid, nothing changes.
+    /// Replaces all faults atomically.
     ///
     /// # Errors
-    /// [`FaultError`].
+    /// Returns [`FaultError`] and changes nothing if any fault is invalid.
     pub fn replace(&mut self, faults: &[LinkFault]) -> Result<(), FaultError> {
         let mut links: BTreeMap<NodeId, Option<LinkFault>> = self.links.keys().map(|peer| (*peer, None)).collect();
         for fault in faults {
@@ -73,7 +73,7 @@ impl Faults {
         Ok(())
     }
 
-    /// The faults that are in force, in the order of the peers.
+    /// Returns the active faults, ordered by peer.
     pub fn standing(&self) -> Vec<LinkFault> {
         self.links.values().flatten().copied().collect()
     }
@@ -86,8 +86,8 @@ impl Faults {
         })
     }
 
-    /// Decides what becomes of a message that is sent or arrives at `now`. Delay and loss apply only to messages that this node sends. So
-    /// if both ends have the same fault, each message is affected once, not twice.
+    /// Decides the fate of a message sent or received at `now`. Delay and loss apply only to outbound messages, so a
+    /// fault configured on both ends affects each message once.
     pub fn verdict(&mut self, now: Moment, peer: NodeId, direction: Direction) -> Verdict {
         if self.cuts(peer, direction) {
             return Verdict::Drop;
@@ -160,7 +160,7 @@ mod tests {
         assert!(*longest - *shortest > Duration::from_millis(15), "it varies");
     }
 
-    /// Each message is lost with the given probability. The same seed gives the same losses.
+    /// Each message is dropped with the given probability, deterministically for a given seed.
     #[test]
     fn loss_is_decided_per_message_by_the_seed() {
         let lost = |loss: f64| -> Vec<bool> {

@@ -1,8 +1,9 @@
-//! Decides which node gets a job: the least-loaded Active node, counting the jobs that were just placed there.
+//! Job placement: assigns each job to the least-loaded Active node, including pending placements in its load.
 //!
-//! Load reports are always a little old. A coordinator that relied on them alone and placed 50 jobs within a millisecond would send all 50
-//! to the node that was idle when it last reported (Mitzenmacher, "How Useful Is Old Information?", 2000). So each placement counts as a
-//! job of its node until a report covers it: reports carry the number of jobs that the node has accepted.
+//! Load reports are always slightly stale. A coordinator that relied on them alone would send a burst of 50 jobs to the
+//! one node that last reported as idle (Mitzenmacher, "How Useful Is Old Information?", 2000). Each placement therefore
+//! counts toward its node's load until a report reflects it. Reports include the node's accepted job count for this
+//! purpose.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,12 +13,12 @@ use image_cloud_base::protocol::state_sync::PlacementEntry;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::Moment;
 
-/// The numbers of the placement.
+/// Placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// How long a placement counts if its job does not arrive, because the client went elsewhere.
+    /// TTL of a pending placement whose job never arrives, e.g. because the client chose another node.
     pub arrival_limit: Duration,
-    /// The most placements per node that count without being covered by a report. Beyond that, the oldest one is dropped.
+    /// Maximum number of pending placements per node. The oldest is evicted first.
     pub uncovered_limit: usize,
 }
 
@@ -27,61 +28,60 @@ impl Default for Settings {
     }
 }
 
-/// What can happen.
+/// An input to the placement table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A node reports.
+    /// A load report from a node.
     Report {
-        /// The node that reports.
         node: NodeId,
-        /// Its state; only an Active node gets jobs.
+        /// Only Active nodes receive jobs.
         state: NodeState,
-        /// Its present load, not smoothed.
+        /// The instantaneous (unsmoothed) load.
         load: Load,
-        /// Its image workers.
+        /// Number of image workers.
         workers: u32,
-        /// Jobs that it has accepted since its start.
+        /// Jobs accepted since the node started.
         jobs_accepted: u64,
     },
-    /// The nodes of the cluster have changed. These are all of them, including this one.
+    /// The membership changed. Holds all nodes, including this one.
     Nodes(BTreeSet<NodeId>),
-    /// A node is considered lost.
+    /// A node is suspected.
     Lost(NodeId),
-    /// A client announces a job and asks where to send it.
+    /// A client requests a node for a job.
     Place,
-    /// Another coordinator's table, from a `StateSync`. Its uncovered placements count here too.
+    /// Imports another coordinator's table, including its pending placements, from a `StateSync`.
     Adopt(Vec<PlacementEntry>),
 }
 
-/// What is to be done: at most one placement answers each [`Input::Place`].
+/// The result of an [`Input::Place`], which yields at most one placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The job goes to this node.
+    /// The job is assigned to this node.
     Placed(NodeId),
     /// No node is Active.
     NoActiveNode,
 }
 
-/// What is known of one node.
+/// The placement state of one node.
 #[derive(Clone, Debug, Default)]
 struct Row {
     active: bool,
     load: Load,
     workers: u32,
     jobs_accepted: u64,
-    /// When the jobs were placed that no report covers yet, the oldest first.
+    /// Times of the placements not yet reflected in a report, oldest first.
     uncovered: VecDeque<Moment>,
     last_placed: Moment,
 }
 
 impl Row {
-    /// Load in hundredths of a job per worker, including the placements that no report covers yet.
+    /// Load in hundredths of a job per worker, including pending placements.
     fn expected_load(&self) -> u64 {
         u64::from(self.load.hundredths()) + self.uncovered.len() as u64 * 100 / u64::from(self.workers.max(1))
     }
 }
 
-/// The placement table.
+/// The coordinator's view of each node's load.
 #[derive(Clone, Debug)]
 pub struct Placement {
     settings: Settings,
@@ -89,17 +89,17 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// An empty table; it fills from the nodes' reports.
+    /// Creates an empty table, which is populated by load reports.
     pub fn new(settings: Settings) -> Self {
         Placement { settings, rows: BTreeMap::new() }
     }
 
-    /// Takes one input.
+    /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         match input {
             Input::Report { node, state, load, workers, jobs_accepted } => {
                 let row = self.rows.entry(node).or_default();
-                // A smaller count means that the node has restarted: the jobs that were placed on it before will not arrive.
+                // A lower count means that the node restarted, so its pending jobs will never arrive.
                 let covered =
                     if jobs_accepted < row.jobs_accepted { u64::MAX } else { jobs_accepted - row.jobs_accepted };
                 let covered = (covered.min(row.uncovered.len() as u64)) as usize;
@@ -132,7 +132,7 @@ impl Placement {
         }
     }
 
-    /// The table, in the form that a recovering node asks for.
+    /// Exports the table for a recovering node.
     pub fn entries(&self) -> Vec<PlacementEntry> {
         let entry = |(node, row): (&NodeId, &Row)| PlacementEntry {
             node: *node,
@@ -149,7 +149,7 @@ impl Placement {
                 row.uncovered.pop_front();
             }
         }
-        // Of equally loaded nodes, take the one that was chosen longest ago, so that idle nodes take turns.
+        // Break ties by choosing the least recently used node, which gives round-robin among idle nodes.
         let rank = |(node, row): &(&NodeId, &mut Row)| (row.expected_load(), row.last_placed, **node);
         let Some((node, row)) = self.rows.iter_mut().filter(|(_, row)| row.active).min_by_key(rank) else {
             return Effect::NoActiveNode;
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn the_less_loaded_node_gets_all_jobs_until_the_loads_are_equal() {
         let mut placement = table([report(1, 4.0, 0), report(2, 0.0, 0)]);
-        // Node 2 has two workers: 4.00 jobs per worker are eight jobs.
+        // Node 2 has two workers, so a load of 4.00 is eight jobs.
         assert_eq!(place(&mut placement, 8), BTreeMap::from([(2, 8)]));
         assert_eq!(place(&mut placement, 4), BTreeMap::from([(1, 2), (2, 2)]));
     }

@@ -1,4 +1,4 @@
-//! Tells which members fall silent, come back, are added and removed.
+//! Emits events when members become unreachable, recover, or are added or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,26 +7,26 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::event::EventKind;
 use image_cloud_base::time::Moment;
 
-/// A member that was heard within this time is there.
+/// A member is present if its last heartbeat arrived within this window.
 pub const PRESENT: Duration = Duration::from_secs(1);
 
-/// How long a member must be away before it is silent.
+/// How long a member must be absent before it is reported as unreachable.
 const SILENT: Duration = Duration::from_secs(2);
 
-/// What a node sees of the cluster.
+/// One node's current view of the cluster.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// All members. Those that are no voters are learners.
+    /// All members, both voters and learners.
     pub members: BTreeSet<MemberId>,
     pub voters: BTreeSet<MemberId>,
-    /// The members that were heard within [`PRESENT`], and the node itself.
+    /// This node and the members with a heartbeat within [`PRESENT`].
     pub present: BTreeSet<MemberId>,
 }
 
 #[derive(Debug, Default)]
 pub struct Presence {
     away: BTreeMap<MemberId, Away>,
-    /// The voters and the learners of the last step.
+    /// The voters and learners at the previous step.
     known: (Vec<NodeId>, Vec<NodeId>),
 }
 
@@ -37,7 +37,7 @@ struct Away {
 }
 
 impl Presence {
-    /// Returns what has changed since the last step.
+    /// Returns events for the changes since the previous step.
     pub fn step(&mut self, now: Moment, seen: &Seen) -> Vec<EventKind> {
         let Seen { members, voters, present } = seen;
         let mut events = Vec::new();
@@ -58,7 +58,7 @@ impl Presence {
             }
         }
         let known = (nodes(voters.iter()), nodes(members.difference(voters)));
-        // A node that has just started does not know the members yet.
+        // A freshly started node has no previous membership to compare with.
         if !self.known.0.is_empty() && self.known != known {
             let (voters, learners) = known.clone();
             events.push(EventKind::MembersChanged { voters, learners });
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(step(500, &[1, 2], &[1]), []);
         assert_eq!(step(1_000, &[1, 2], &[1, 2]), [], "a short absence is not told");
         assert_eq!(step(1_500, &[1, 2], &[1]), []);
-        // The next step comes late, as on a busy machine.
+        // The next step is delayed, e.g. on a busy machine.
         assert_eq!(step(5_500, &[1, 2], &[1]), [EventKind::PeerSilent { peer: NodeId(2), for_ms: 5_000 }]);
         assert_eq!(step(6_000, &[1, 2], &[1]), []);
         assert_eq!(step(6_500, &[1, 2], &[1, 2]), [EventKind::PeerBack { peer: NodeId(2) }]);

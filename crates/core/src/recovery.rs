@@ -1,15 +1,16 @@
-//! The states of a node: Active → Failed → Recovering → Active, and Stopping at the end. A node starts in Recovering.
+//! The node lifecycle: Active → Failed → Recovering → Active, and finally Stopping. A node starts in Recovering.
 //!
-//! # The journey of a failure
+//! # Failure walkthrough
 //!
-//! 1. `client fail 2 --for 5s` makes node 2 Failed. It sends nothing and ignores whatever arrives. Its connections stay open. Running jobs
-//!    finish, but their answers are dropped.
-//! 2. When the time is over, the node is Recovering. It asks the coordinator for `StateSync`, or any Active peer if the coordinator does
-//!    not answer. The answer has the coordinator, the placement table and the log index to reach.
-//! 3. When Raft has caught up to that index, the node is Active.
+//! 1. `client fail 2 --for 5s` puts node 2 into the Failed state. It sends nothing and ignores incoming messages, but
+//!    its connections stay open. Running jobs finish, but their responses are dropped.
+//! 2. When the failure ends, the node is Recovering. It sends a `StateSync` request to the coordinator, or to any
+//!    Active peer if the coordinator does not respond. The response contains the coordinator, the placement table and
+//!    the target log index.
+//! 3. Once Raft has caught up to that index, the node is Active.
 //!
-//! If there is no coordinator for two seconds, the node takes jobs anyway, because sealing needs no ledger. It syncs later, when a
-//! coordinator is confirmed.
+//! After two seconds without a coordinator, the node accepts jobs anyway, because sealing does not need the ledger. It
+//! syncs once a coordinator is confirmed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,23 +20,23 @@ use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 use image_cloud_base::time::Moment;
 
-/// How long the steps of a recovery take.
+/// Recovery timeouts and delays.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// This node.
     pub me: NodeId,
-    /// How long to wait for an answer before the next peer is asked.
+    /// Response timeout before trying the next peer.
     pub answer_limit: Duration,
-    /// Pause before the next question, after an answer from a peer that is not Active.
+    /// Retry delay after a response from a peer that is not Active.
     pub pause: Duration,
-    /// How long a node waits for a coordinator before it takes jobs without being in sync.
+    /// Time without a coordinator after which the node accepts jobs without being in sync.
     pub jobs_only_after: Duration,
-    /// How long the node measures its load before it takes jobs.
+    /// How long the node measures its load before accepting jobs.
     pub warm_up: Duration,
 }
 
 impl Settings {
-    /// The defaults for one node.
+    /// Returns the default settings for node `me`.
     pub fn new(me: NodeId) -> Self {
         Settings {
             me,
@@ -47,95 +48,94 @@ impl Settings {
     }
 }
 
-/// What can happen.
+/// An input to the recovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Time passes.
+    /// Timer tick.
     Tick,
-    /// Whether the node is kept out of the cluster. Until it becomes a member, it has nothing to recover and takes no jobs.
+    /// Whether the node is excluded from the cluster. Until it becomes a member, it has nothing to recover and accepts
+    /// no jobs.
     Outsider(bool),
-    /// The simulated failure begins.
+    /// A simulated failure started.
     Failed {
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// The simulated failure is over.
+    /// The simulated failure ended.
     FailureOver,
-    /// The node is told to stop. A Failed node stays Failed, because it can tell nobody that it stops.
+    /// Shutdown was requested. A Failed node stays Failed, because it cannot notify its peers.
     Stop {
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// The confirmed coordinator that this node knows, or none.
+    /// The confirmed coordinator, if one is known.
     Coordinator(Option<Leadership>),
-    /// The Active peers that this node hears.
+    /// The reachable Active peers.
     ActivePeers(BTreeSet<NodeId>),
-    /// An answer to [`Effect::AskStateSync`].
+    /// A response to [`Effect::AskStateSync`].
     Synced(StateSyncResponse),
-    /// Raft's progress.
+    /// Raft's apply progress.
     Applied {
-        /// Entries applied.
+        /// Number of applied entries.
         applied: u64,
-        /// Whether the applied entries include one of the term in which this node leads.
+        /// Whether an entry from this node's own leader term has been applied.
         own_term: bool,
     },
 }
 
-/// What is to be done.
+/// A side effect requested by the recovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Log and publish the transition.
     StateChanged {
-        /// Before.
         from: NodeState,
-        /// After.
         to: NodeState,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// Ask this peer for `StateSync`; the answer comes as [`Input::Synced`].
+    /// Send a `StateSync` request to `peer` and report the response as [`Input::Synced`].
     AskStateSync {
         peer: NodeId,
-        /// Entries that this node has applied.
+        /// Number of entries that this node has applied.
         applied: u64,
-        /// How long the answer may take. A later one is ignored.
+        /// Response timeout. A later response is ignored.
         limit: Duration,
     },
-    /// Take over the coordinator and the placement table from the answer.
+    /// Adopt the coordinator and the placement table from the response.
     Adopt(StateSyncResponse),
-    /// This node believes that it leads. Have an entry committed as proof, because only a leader with a majority can do that.
+    /// Commit an entry to confirm that this node is still leader. Only a leader with a quorum can commit.
     ProveLeadership,
     /// The node is in sync again.
     Recovered {
-        /// The node that answered.
+        /// The node that served the sync.
         from: Option<NodeId>,
-        /// Entries that were missing.
+        /// Number of entries caught up.
         entries: u64,
-        /// Time since the failure ended, or since the start.
+        /// Time since the failure ended or the process started.
         took: Duration,
     },
 }
 
-/// How far the node has come in getting in sync.
+/// Progress of the state sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Sync {
     /// In sync.
     Done,
-    /// Looking for a peer to ask, or waiting for its answer.
+    /// Choosing a peer, or waiting for its response.
     Asking { asked: Option<(NodeId, Moment)>, tried: BTreeSet<NodeId>, not_before: Moment },
-    /// The answer is here. Raft must catch up to the entry that it names.
+    /// Waiting for Raft to reach the commit index in the response.
     CatchingUp { answer: StateSyncResponse },
 }
 
-/// The state of one node, and how far its recovery has come.
+/// One node's lifecycle state and recovery progress.
 #[derive(Clone, Debug)]
 pub struct Recovery {
     settings: Settings,
     state: NodeState,
     sync: Sync,
-    /// When the last recovery began.
+    /// When the last recovery started.
     since: Moment,
-    /// Entries that were applied when the last recovery began.
+    /// Number of applied entries when the last recovery started.
     applied_before: u64,
     applied: u64,
     own_term: bool,
@@ -146,7 +146,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// A node that has just started. It is Recovering.
+    /// Creates the state of a freshly started node, which is Recovering.
     pub fn new(settings: Settings, now: Moment) -> Self {
         Recovery {
             settings,
@@ -163,17 +163,17 @@ impl Recovery {
         }
     }
 
-    /// The state as clients see it: whether the node takes jobs.
+    /// The client-visible state, which determines whether the node accepts jobs.
     pub fn state(&self) -> NodeState {
         self.state
     }
 
-    /// The state for elections. A node that takes jobs without being in sync counts as Recovering there (rule E5).
+    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering (E5).
     pub fn state_for_elections(&self) -> NodeState {
         if self.state == NodeState::Active && self.sync != Sync::Done { NodeState::Recovering } else { self.state }
     }
 
-    /// Takes one input.
+    /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         match input {
@@ -225,7 +225,7 @@ impl Recovery {
 
     fn take_answer(&mut self, now: Moment, answer: StateSyncResponse, effects: &mut Vec<Effect>) {
         let Sync::Asking { asked, tried, not_before } = &mut self.sync else { return };
-        // Only the answer of the peer that was asked last counts, and only an Active peer knows the state.
+        // Accept a response only from the most recently queried peer, and only if that peer is Active.
         if asked.is_none_or(|(peer, _)| peer != answer.node) {
             return;
         }
@@ -239,8 +239,8 @@ impl Recovery {
         self.sync = Sync::CatchingUp { answer };
     }
 
-    /// Whether this node leads, and has committed an entry in its term since the recovery began. That it believes to lead is no proof:
-    /// while it was Failed, it heard nobody, and may have missed that another node was elected.
+    /// Whether this node is coordinator and has committed an entry in its term since recovery started. Local state
+    /// alone is not proof, because the node may have missed an election while it was Failed.
     fn has_proved_leadership(&self) -> bool {
         let leads = self.coordinator.is_some_and(|coordinator| coordinator.node == self.settings.me);
         leads && self.own_term && self.applied > self.applied_before
@@ -272,7 +272,8 @@ impl Recovery {
         }
     }
 
-    /// Asks the coordinator first, then the Active peers. A peer that does not answer in time is asked again after the others.
+    /// Requests a sync from the coordinator first, then from the Active peers. A peer that times out is retried after
+    /// the others.
     fn ask(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let Sync::Asking { asked, tried, not_before } = &mut self.sync else { return };
         if now < *not_before {
@@ -292,18 +293,19 @@ impl Recovery {
             tried.clear();
             candidates.first()
         });
-        // A node that leads asks no peer: only a majority can confirm it.
+        // A leader does not query peers, because only a quorum can confirm it.
         *asked = match next {
             _ if coordinator == Some(me) => {
-                // At first, wait for the entry with which every leader begins its term. It may be the proof already.
+                // First wait for the entry that every leader appends at the start of its term, which may be sufficient
+                // proof.
                 if asked.is_some() {
                     effects.push(Effect::ProveLeadership);
                 }
                 Some((me, now))
             }
             Some(peer) => {
-                // An answer may take twice the limit. If there is only one peer, it is asked again, and its late answer to the first
-                // question still counts.
+                // Allow twice the timeout. A sole peer is queried again, and its late response to the first request is
+                // still accepted.
                 let limit = 2 * self.settings.answer_limit;
                 effects.push(Effect::AskStateSync { peer: *peer, applied: self.applied, limit });
                 Some((*peer, now))

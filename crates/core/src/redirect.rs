@@ -1,39 +1,40 @@
-//! Where a node sends a caller that it has just refused, because only the leader can answer the call.
+//! Chooses the redirect target for a request that only the leader can serve.
 //!
-//! During a change of leader, the node lets such callers wait, because the new leader is elected sooner than a client could try again. The
-//! election and Raft learn of a new leader one after the other, in either order. So this file alone decides which of them is right: the one
-//! that knows the later term.
+//! During a leader change, the node holds such requests, because the election finishes sooner than a client could
+//! retry. The election and Raft may learn of the new leader in either order. This module is the single place that
+//! reconciles them: the source with the later term wins.
 
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::status::Leadership;
 
-/// What a node knows about the leader, from the election and from its own Raft.
+/// A node's view of the leader, according to both the election and the local Raft state.
 ///
-/// A leader that hands over refuses calls before its successor is known. Its callers must not be sent back to it.
+/// A leader that is transferring leadership rejects requests before its successor is known. Those requests must not be
+/// redirected back to it.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderKnowledge {
     /// This node.
     pub me: NodeId,
-    /// The coordinator, as far as the election has heard.
+    /// The coordinator according to the election.
     pub coordinator: Option<Leadership>,
-    /// The term of the node's own Raft.
+    /// The local Raft term.
     pub term: Term,
-    /// The leader of that term, if the node's own Raft knows it.
+    /// The leader of that term according to the local Raft state.
     pub leader: Option<NodeId>,
 }
 
 impl LeaderKnowledge {
-    /// The leader to which the caller is sent. `None` if that is this node, or if no leader is known yet. `named` is the leader that the
-    /// refusal named.
+    /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `named` is the leader hint
+    /// from the rejection.
     pub fn leader_after(&self, named: Option<NodeId>) -> Option<NodeId> {
-        // Without a coordinator, the leader that Raft names may be gone: Raft names it until there is another one, even if this node no
-        // longer hears it.
+        // Without a coordinator, Raft's leader may be gone: Raft keeps reporting an unreachable leader until a new one
+        // is elected.
         let coordinator = self.coordinator?;
         let leads = if self.election_is_ahead(coordinator) { Some(coordinator.node) } else { named };
         leads.filter(|leader| *leader != self.me)
     }
 
-    /// Whether the election knows that the leader which Raft names is outdated.
+    /// Whether the election shows that Raft's leader is outdated.
     pub fn raft_is_behind(&self) -> bool {
         self.coordinator.is_none_or(|coordinator| self.election_is_ahead(coordinator))
     }
@@ -55,7 +56,7 @@ mod tests {
         Some(Leadership { node, term: Term(term) })
     }
 
-    /// In term 5 `OLD` leads, by election and Raft.
+    /// The election and Raft agree that `OLD` is the leader of term 5.
     fn settled() -> LeaderKnowledge {
         LeaderKnowledge { me: ME, coordinator: coordinator(OLD, 5), term: Term(5), leader: Some(OLD) }
     }
@@ -83,9 +84,9 @@ mod tests {
         let heard_first = LeaderKnowledge { coordinator: coordinator(NEW, 6), ..settled() };
         assert_eq!(heard_first.leader_after(Some(OLD)), Some(NEW));
         assert!(heard_first.raft_is_behind());
-        // This node has voted in the new term, and no append has told its Raft yet who won.
+        // This node voted in the new term, but has not yet received an append from the winner.
         assert_eq!(LeaderKnowledge { term: Term(6), leader: None, ..heard_first }.leader_after(None), Some(NEW));
-        // This node is the new leader, and its own Raft does not know it yet.
+        // This node is the new leader, but its local Raft state does not reflect that yet.
         assert_eq!(LeaderKnowledge { coordinator: coordinator(ME, 6), ..settled() }.leader_after(Some(OLD)), None);
     }
 
@@ -94,10 +95,10 @@ mod tests {
         let known = LeaderKnowledge { coordinator: coordinator(OLD, 5), term: Term(6), leader: Some(NEW), me: ME };
         assert_eq!(known.leader_after(Some(NEW)), Some(NEW));
         assert_eq!(LeaderKnowledge { coordinator: coordinator(ME, 5), ..known }.leader_after(Some(NEW)), Some(NEW));
-        // This node leads, but refused: it is handing over, and has no successor yet.
+        // This node is leader but rejected the request, because it is transferring leadership and has no successor yet.
         let hands_over = LeaderKnowledge { coordinator: coordinator(ME, 6), leader: Some(ME), ..known };
         assert_eq!(hands_over.leader_after(None), None);
-        // Nobody has won the term yet.
+        // The term has no leader yet.
         assert_eq!(LeaderKnowledge { leader: None, ..known }.leader_after(None), None);
     }
 }

@@ -1,5 +1,6 @@
-//! The clients of the load, one actor each. In the closed model a client sends its next request when the last one is answered. In the open
-//! model it sends by the clock, and a latency counts from the planned time of the send.
+//! Load-generating clients, one actor each. In the closed-loop model, a client sends its next request when the previous
+//! one completes. In the open-loop model, it sends on a fixed schedule and latency is measured from the scheduled send
+//! time.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use crate::request_plan::{Plan, Planned};
 use crate::share::{self, Answered, Share, ToCheck};
 use crate::verifier::{Check, Queue, Verify};
 
-/// The receiver of the requests: the cluster, or a stand-in for it in tests.
+/// The target of the load: the cluster, or a fake in tests.
 pub trait Service: Send + Sync + 'static {
-    /// Runs one logical request with all its attempts.
+    /// Runs one logical request, including retries.
     fn run(&self, job: Job) -> impl Future<Output = Result<Answer, Refused>> + Send;
 }
 
@@ -30,52 +31,51 @@ impl Service for Cluster {
     }
 }
 
-/// When requests are sent.
+/// Determines when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Model {
-    /// A client sends its next request after the answer to the last one.
+    /// Closed loop: a client sends its next request when the previous one completes.
     Closed,
-    /// Requests are sent at a fixed rate, whether or not earlier ones are answered.
+    /// Open loop: requests are sent at a fixed rate, regardless of outstanding responses.
     Open {
-        /// Requests per second of all clients together.
+        /// Requests per second across all clients.
         rate: f64,
     },
 }
 
-/// How many requests one client may have in flight in the open model. With this many in flight, a request that is due has to wait.
+/// Per-client limit on in-flight requests in the open-loop model. Further requests wait for a free slot.
 pub const IN_FLIGHT_PER_CLIENT: usize = 8;
-/// How late a request of the open model may be. A later one is not sent at all.
+/// In the open-loop model, a request that falls this far behind schedule is dropped.
 pub const NOT_SENT_AFTER: Duration = Duration::from_secs(30);
 
-/// Counters that grow while the run goes on.
+/// Live counters for a run.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Requests that have a result, whether an answer or a failure.
+    /// Completed requests, including failures.
     pub done: AtomicU64,
-    /// Requests among them that got no answer.
+    /// Failed requests.
     pub failed: AtomicU64,
-    /// How long clients had to wait for room in the queue of the checks, in microseconds.
+    /// Total time that clients were blocked on the full verification queue, in microseconds.
     pub waited_for_checks_micros: AtomicU64,
 }
 
-/// The state that all clients of a run share.
+/// State shared by all clients of a run.
 pub struct Load<S> {
     pub service: Arc<S>,
     pub plan: Plan,
     pub pictures: Vec<Picture>,
-    /// When the clients send.
     pub model: Model,
-    /// Which answers are checked.
+    /// Selects the responses to verify.
     pub verify: Verify,
-    /// Takes the answers to check.
+    /// Queue of responses awaiting verification.
     pub queue: Queue,
     pub counters: Arc<Counters>,
-    /// Becomes true when the clients shall send no more requests.
+    /// Set to `true` to stop sending requests.
     pub stop: watch::Receiver<bool>,
-    /// Takes the record of each request.
+    /// Receives one record per request.
     pub records: mpsc::Sender<Record>,
     pub start: Moment,
-    /// Only with `--op share`: chooses and sends the requests, in place of the plan's jobs.
+    /// With `--op share`, generates and sends the requests instead of the plan's jobs.
     pub share: Option<Arc<Share>>,
 }
 
@@ -85,7 +85,7 @@ pub struct Client<S> {
 }
 
 impl<S: Service> Client<S> {
-    /// Makes the client with this number, which counts from 0.
+    /// Creates the client with the given zero-based index.
     pub fn new(number: u32, load: Arc<Load<S>>) -> Self {
         Client { number, load }
     }
@@ -95,7 +95,7 @@ impl<S: Service> Actor for Client<S> {
     type Context = Context<Self>;
 }
 
-/// Tells a client to send all its requests. The reply comes when each request has a result.
+/// Makes a client send all its requests. Resolves when all have completed.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct SendAll;
@@ -114,20 +114,21 @@ impl<S: Service> Handler<SendAll> for Client<S> {
     }
 }
 
-/// In the closed model a client has one request in flight. With `--op share` it has a few, so that readers race for views.
+/// Runs a closed-loop client with one request in flight, or several with `--op share` so that recipients race for
+/// views.
 async fn send_closed<S: Service>(load: Arc<Load<S>>, number: u32) {
     let lanes = if load.share.is_some() { share::LANES } else { 1 };
     futures::future::join_all((0..lanes).map(|lane| send_in_turn(load.clone(), number, lane, lanes))).await;
 }
 
-/// Sends the requests `first`, `first + step`, `first + 2 * step` and so on, one after the other.
+/// Sends requests `first`, `first + step`, `first + 2 * step` and so on, one at a time.
 async fn send_in_turn<S: Service>(load: Arc<Load<S>>, number: u32, first: u32, step: u32) {
     for turn in (first..load.plan.requests_each).step_by(step as usize) {
         if *load.stop.borrow() {
             return;
         }
         let planned = load.plan.request(number, turn);
-        // Send on the thread pool, so that the actors' thread never copies pictures.
+        // Send from the thread pool to keep image copies off the actor thread.
         let sent = tokio::spawn(load.clone().send(planned, turn, None));
         let abort = sent.abort_handle();
         until_done_or_stopped(&load, async { drop(sent.await) }).await;
@@ -163,7 +164,7 @@ async fn send_open<S: Service>(load: Arc<Load<S>>, number: u32, rate: f64) {
     until_done_or_stopped(&load, async { while under_way.join_next().await.is_some() {} }).await;
 }
 
-/// Waits for `work`. After a stop, `work` gets one more second and is then dropped.
+/// Awaits `work`. After a stop signal, `work` gets a one-second grace period and is then dropped.
 async fn until_done_or_stopped<S>(load: &Load<S>, work: impl Future<Output = ()>) {
     let mut stop = load.stop.clone();
     let stopped = async {
@@ -177,8 +178,8 @@ async fn until_done_or_stopped<S>(load: &Load<S>, work: impl Future<Output = ()>
 }
 
 impl<S: Service> Load<S> {
-    /// Sends one request, records its result and hands its answer to the checks. `intended` is the planned time in the open model. It is
-    /// `None` in the closed model, where a request is due when it is sent.
+    /// Sends one request, records the result and queues the response for verification. `intended` is the scheduled send
+    /// time in the open-loop model, and `None` in the closed-loop model.
     async fn send(self: Arc<Self>, planned: Planned, turn: u32, intended: Option<Moment>) {
         if let Some(share) = self.share.clone() {
             return self.send_to_share(&share, planned, turn, intended).await;
@@ -219,8 +220,8 @@ impl<S: Service> Load<S> {
         }
     }
 
-    /// The counterpart of [`send`](Load::send) for `--op share`. A reader may have to wait for the first picture; its request counts as
-    /// sent only after this wait.
+    /// Like [`send`](Load::send), for `--op share`. A recipient may have to wait for the first image; that wait
+    /// precedes the recorded send time.
     async fn send_to_share(&self, share: &Share, planned: Planned, turn: u32, intended: Option<Moment>) {
         let next = share.next(planned.client, turn).await;
         let sent = now();
@@ -254,7 +255,7 @@ impl<S: Service> Load<S> {
         }
     }
 
-    /// Records that a request of the open model was not sent in time.
+    /// Records an open-loop request that was dropped for being too late.
     async fn record_not_sent(&self, planned: &Planned, intended: Moment) {
         let at = now();
         self.counters.done.fetch_add(1, Ordering::Relaxed);
@@ -262,7 +263,7 @@ impl<S: Service> Load<S> {
         let _ = self.records.send(self.record(planned, intended, at, at)).await;
     }
 
-    /// Returns a record with the outcome [`Outcome::NotSent`] and no attempts. The caller fills in the rest.
+    /// Returns a record with [`Outcome::NotSent`] and no attempts, for the caller to complete.
     fn record(&self, planned: &Planned, intended: Moment, sent: Moment, finished: Moment) -> Record {
         Record {
             index: planned.index,

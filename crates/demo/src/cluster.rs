@@ -1,8 +1,9 @@
-//! The demo's own cluster. Its nodes are processes of this same program, on free loopback ports, with their data in a temporary directory.
+//! The local cluster that the demo starts. Nodes are child processes of the same binary, listening on free loopback
+//! ports and storing data in a temporary directory.
 //!
-//! Nothing is left behind, however the demo ends. Dropping the cluster ends the nodes and removes the directory, after a panic too. If the
-//! demo is killed, the standard input of each node closes. The node then stops, sees that its parent is gone, and removes the directory
-//! itself.
+//! Cleanup happens however the demo exits. Dropping the cluster stops the nodes and removes the directory, including on
+//! panic. If the demo is killed, each node's stdin closes; the node then stops, detects that it is orphaned and removes
+//! the directory itself.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::os::unix::fs::DirBuilderExt;
@@ -21,14 +22,14 @@ use image_cloud_node::daemon::{self, NodeOptions};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
-/// The hidden first argument that makes this program a node.
+/// Hidden first argument that runs this binary as a node.
 pub const NODE_ARGUMENT: &str = "__node";
 const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
 const CONFIG_FILE: &str = "cluster.toml";
-/// How long a node may take to stop before it is killed.
+/// Grace period before a stopping node is killed.
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Why the demo has no cluster, or why one of its nodes cannot be controlled.
+/// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
 pub enum ClusterError {
     #[error("cannot start the nodes: {what}: {source}")]
@@ -48,46 +49,46 @@ fn system_error(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Clust
     |source| ClusterError::System { what, source }
 }
 
-/// Settings of a new cluster.
+/// Settings for a new cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterPlan {
     /// Number of nodes.
     pub nodes: u16,
-    /// Image workers in each node.
+    /// Image workers per node.
     pub workers: u32,
-    /// Settings for nodes that fail at random by themselves.
+    /// Settings for the nodes' own random failure simulation.
     pub failures: FailureNumbers,
-    /// Seed of the run. Each node derives its own seed from it.
+    /// Run seed, from which each node derives its own.
     pub seed: u64,
-    /// Id of the run. It names the temporary directory.
+    /// Run ID, used to name the temporary directory.
     pub run_id: String,
-    /// Directory for the logs of the nodes.
+    /// Directory for node logs.
     pub logs: PathBuf,
-    /// Whether the nodes' logs are also printed.
+    /// Whether node logs are also printed.
     pub echo: Echo,
 }
 
-/// Where the lines of the nodes' logs go, apart from the log files.
+/// Whether node logs are echoed in addition to being written to files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Echo {
-    /// To standard error, each line with the number of its node.
+    /// Echo to stderr, prefixed with the node ID.
     On,
-    /// Nowhere else.
+    /// Write to the log files only.
     Off,
 }
 
-/// The cluster behind a lock, because the live page also kills and starts nodes.
+/// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
 #[derive(Clone, Debug)]
 pub struct SharedCluster(Arc<Mutex<OwnCluster>>);
 
 impl SharedCluster {
-    /// Locks the cluster. Hold the guard only for a moment.
+    /// Locks the cluster. Hold the guard only briefly.
     pub fn lock(&self) -> MutexGuard<'_, OwnCluster> {
         self.0.lock()
     }
 
-    /// Returns a function that kills a node, and starts it again after `pause` if the cluster still exists then. The function does not keep
-    /// the cluster alive.
+    /// Returns a function that kills a node and restarts it after `pause` if the cluster still exists. The function
+    /// holds only a weak reference to the cluster.
     pub fn killer(&self, pause: Duration) -> impl Fn(NodeId) -> Result<(), ClusterError> + Send + Sync + 'static {
         let cluster = Arc::downgrade(&self.0);
         move |node| {
@@ -112,7 +113,7 @@ impl From<OwnCluster> for SharedCluster {
     }
 }
 
-/// Running nodes. Dropping the value ends them and removes their directory.
+/// A cluster of local node processes. Dropping it stops the nodes and removes their directory.
 #[derive(Debug)]
 pub struct OwnCluster {
     directory: PathBuf,
@@ -120,16 +121,16 @@ pub struct OwnCluster {
     plan: ClusterPlan,
     program: PathBuf,
     log: Log,
-    /// Made before any node starts, so that the demo's clients can use them too.
+    /// Created before the nodes start so that the demo's clients can use them too.
     secrets: NodeSecrets,
     processes: Processes,
 }
 
 impl OwnCluster {
-    /// Starts the nodes, but does not wait until they are ready.
+    /// Starts the nodes without waiting for them to become ready.
     ///
     /// # Errors
-    /// There are no free ports, or the system refuses a directory or a process.
+    /// Fails if there are no free ports, or a directory or process cannot be created.
     pub fn start(plan: &ClusterPlan) -> Result<OwnCluster, ClusterError> {
         let node = |id: u16| {
             let place = free_place().ok_or(ClusterError::NoPorts)?;
@@ -173,10 +174,10 @@ impl OwnCluster {
         Ok(cluster)
     }
 
-    /// Starts a node, or starts it again after it was killed. It keeps its old data, and its log file is continued.
+    /// Starts a node, or restarts a killed one with its existing data. Output is appended to its log file.
     ///
     /// # Errors
-    /// The system refuses the process or its log file.
+    /// Fails if the process cannot be spawned or its log file cannot be opened.
     pub fn restart(&mut self, node: NodeId) -> Result<(), ClusterError> {
         let path = self.log_path(node);
         let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
@@ -197,20 +198,20 @@ impl OwnCluster {
         self.plan.logs.join(format!("node-{id}.log"))
     }
 
-    /// Settings for a client that knows every node and has the admin token.
+    /// Returns client settings with all node addresses and the admin token.
     pub fn client_settings(&self, seed: u64) -> ClientSettings {
         ClientSettings::beside(&self.config, &self.secrets, seed)
     }
 
-    /// The cluster's key, with which the demo opens locked pictures to check them.
+    /// Returns the cluster key, which the demo uses to verify sealed images.
     pub fn key(&self) -> &KeyBytes {
         &self.secrets.cluster_key
     }
 
-    /// Checks that no node has ended by itself.
+    /// Checks that no node has exited unexpectedly.
     ///
     /// # Errors
-    /// A node has ended. The error says which one, with its exit status and the end of its log.
+    /// Reports the exited node with its exit status and the tail of its log.
     pub fn check(&mut self) -> Result<(), ClusterError> {
         match self.processes.ended().first() {
             None => Ok(()),
@@ -223,33 +224,35 @@ impl OwnCluster {
         }
     }
 
-    /// Kills a node with `kill -9`, as a power cut would. [`check`](OwnCluster::check) does not report a node that was killed here.
+    /// Kills a node with SIGKILL to simulate a power failure. [`check`](OwnCluster::check) ignores nodes killed this
+    /// way.
     ///
     /// # Errors
-    /// The node does not run, or the system refuses.
+    /// Fails if the node is not running or the signal cannot be sent.
     pub fn kill(&mut self, node: NodeId) -> Result<(), ClusterError> {
         self.processes.kill(node).map(|_| ()).map_err(system_error(format!("killing node {node}")))
     }
 
-    /// The cluster's private directory, which is removed with the cluster.
+    /// Returns the cluster's private temporary directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Asks all nodes to stop, and kills those that still run after the deadline.
+    /// Stops all nodes gracefully, killing any that are still running after the timeout.
     pub fn end_nodes(&mut self) {
         for node in self.processes.stop_all(STOP_DEADLINE) {
             log::warn!("node {node} did not stop within {} s and was killed", STOP_DEADLINE.as_secs());
         }
     }
 
-    /// Ends the nodes and removes their directory.
+    /// Stops the nodes and removes their directory.
     pub fn stop(&mut self) {
         self.end_nodes();
         remove_directory(&self.directory);
     }
 
-    /// The nodes' standard inputs. They carry commands even to a node that ignores the network because it simulates a failure.
+    /// Returns the nodes' stdin handles. Commands sent there reach a node even while it ignores the network during a
+    /// simulated failure.
     pub fn inputs(&self) -> Inputs {
         self.processes.inputs()
     }
@@ -269,8 +272,8 @@ fn remove_directory(directory: &Path) {
     }
 }
 
-/// Runs this process as a node. The program calls it when its first argument is [`NODE_ARGUMENT`]. `arguments` are those that follow: node
-/// id, seed, process id of the demo, directory.
+/// Runs this process as a node. Called when the first argument is [`NODE_ARGUMENT`]. `arguments` are the remaining
+/// ones: node ID, seed, the demo's PID and the directory.
 pub fn run_as_node(arguments: &[String]) -> ExitCode {
     daemon::init_logging(None);
     let parsed = match arguments {
@@ -285,8 +288,8 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
     };
     let directory = Path::new(directory);
     let code = run_node(directory, id, seed);
-    // A demo that was killed cannot clean up, so its orphaned nodes do. The demo may have died before this process even began, so compare
-    // the parent with the process id in the arguments.
+    // A killed demo cannot clean up, so its orphaned nodes do. The demo may have died before this process started, so
+    // compare the parent PID with the one in the arguments.
     let is_orphan = rustix::process::getppid().map(|parent| parent.as_raw_pid()) != Some(demo);
     let is_ours = directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
     if is_orphan && is_ours {

@@ -1,8 +1,8 @@
-//! `demo compare RUN_A RUN_B`: what changed between two runs, and whether a change is more than noise. [`read`] reads the reports;
-//! [`table`] draws the conclusions and is **pure**.
+//! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant. [`read`] loads the
+//! reports; [`table`] is pure.
 //!
-//! Noise is estimated from the one-second samples of both runs. A change counts if it is larger than two standard errors of the difference
-//! of the means, and larger than 5 per cent, because two runs of the same program differ by that much even on a quiet machine.
+//! Noise is estimated from the per-second samples of both runs. A change is significant if it exceeds both two standard
+//! errors of the difference of the means and 5%, the run-to-run variation of the same binary on an idle machine.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,26 +19,26 @@ use crate::report::narrative::time;
 use crate::report::{SCHEMA_VERSION, text};
 use crate::terminal;
 
-/// Two runs of the same program differ by this share even on a quiet machine, so no smaller change counts.
+/// Noise floor: runs of the same binary differ by this fraction even on an idle machine.
 const MIN_NOISE: f64 = 0.05;
-/// Runs with fewer whole seconds than this say nothing about noise.
+/// Minimum number of complete one-second samples needed to estimate noise.
 const MIN_SECONDS: usize = 5;
 
-/// Two runs.
+/// Compare two runs
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
 Examples:
   demo compare runs/20261121-031446-7f3a runs/latest")]
 pub struct Arguments {
-    /// Directory of the first run
+    /// Directory of the baseline run
     #[arg(value_name = "RUN_A")]
     pub before: PathBuf,
-    /// Directory of the run that is held against it
+    /// Directory of the run to compare with the baseline
     #[arg(value_name = "RUN_B")]
     pub after: PathBuf,
 }
 
-/// The part of a report that the comparison needs.
+/// The subset of a report needed for comparison.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Run {
     tool: Settings,
@@ -82,7 +82,7 @@ struct Second {
     p99: Option<f64>,
 }
 
-/// Runs the command: prints the table.
+/// Prints the comparison table.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let runs = read(&arguments.before).and_then(|before| Ok((before, read(&arguments.after)?)));
     match runs {
@@ -101,10 +101,10 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// Reads the report in the directory of a run.
+/// Reads the report in a run directory.
 ///
 /// # Errors
-/// The directory has no report, or the report is damaged or of another format. The error names the file.
+/// Fails if the report is missing, corrupt or has a different schema version.
 pub fn read(directory: &Path) -> Result<Run, RunError> {
     let path = directory.join("report.json");
     let text = match fs::read_to_string(&path) {
@@ -126,7 +126,7 @@ pub fn read(directory: &Path) -> Result<Run, RunError> {
     serde_json::from_value(report).map_err(damaged)
 }
 
-/// The comparison as text: a line for each figure, then the settings that differ.
+/// Formats one row per metric, followed by the settings that differ.
 pub fn table(before: &Run, after: &Run) -> String {
     let mut table = format!("{:<22}{:>11}{:>11}{:>10}\n", "", "RUN_A", "RUN_B", "change");
     let mut line = |name: &str, (a, b): (f64, f64), noise: Option<f64>, show: &dyn Fn(f64) -> String| {
@@ -171,13 +171,13 @@ pub fn table(before: &Run, after: &Run) -> String {
 }
 
 impl Run {
-    /// One value for each whole second. The last second is left out, because it was cut off when the load ended.
+    /// Returns one value per second, omitting the last, incomplete second.
     fn seconds(&self, pick: fn(&Second) -> Option<f64>) -> Vec<f64> {
         let whole = self.timeline.split_last().map_or(&[][..], |(_, whole)| whole);
         whole.iter().filter_map(pick).collect()
     }
 
-    /// The settings that differ, except those that differ in any two runs, such as the id.
+    /// Describes the settings that differ, ignoring those that always do, such as the ID.
     fn differing(&self, other: &Run) -> Vec<String> {
         const ALWAYS_DIFFERENT: [&str; 4] = ["id", "started_unix_ms", "seed", "partial"];
         let pairs = [(&self.run, &other.run), (&self.tool, &other.tool), (&self.host, &other.host)];
@@ -191,7 +191,8 @@ impl Run {
     }
 }
 
-/// By how much two means may differ by chance, as a share of the mean. `None` if a run has too few seconds.
+/// Returns the random variation expected between two means, relative to the mean, or `None` if a run has too few
+/// samples.
 fn noise(before: &[f64], after: &[f64]) -> Option<f64> {
     let relative_error = |values: &[f64]| {
         let count = values.len() as f64;
@@ -203,7 +204,7 @@ fn noise(before: &[f64], after: &[f64]) -> Option<f64> {
     Some((2.0 * before.hypot(after)).max(MIN_NOISE))
 }
 
-/// By how much the success rates of two runs may differ by chance: two standard errors of the difference.
+/// Returns the random variation expected between two success rates: two standard errors of the difference.
 fn share_noise(before: &Run, after: &Run) -> f64 {
     let variance = |run: &Run| {
         let share = run.metrics.success_rate;

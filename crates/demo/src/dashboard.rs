@@ -1,4 +1,5 @@
-//! The live page of a run. It costs next to nothing while nobody has it open, and the run goes on if the page cannot be served.
+//! The live page for a run. It has almost no overhead while no browser is connected, and the run continues if it cannot
+//! be served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,10 @@ use crate::observer::Observer;
 use crate::progress::Progress;
 use crate::terminal;
 
-/// How long a killed node stays down before it is started again.
+/// Delay before a killed node is restarted.
 const DOWN_TIME: Duration = Duration::from_secs(8);
 
-/// Serves the page and prints its address. The page has buttons that make nodes fail only if the cluster is the demo's own.
+/// Serves the page and prints its URL. Failure injection buttons are shown only for the demo's own cluster.
 pub fn open(
     settings: ClientSettings,
     answers: &Answers,
@@ -37,7 +38,7 @@ pub fn open(
         });
         Buttons::All(Some(kill))
     });
-    // Without a terminal several demos may run at the same time, so take any free port.
+    // Non-interactive demos may run concurrently, so use any free port.
     let port = if terminal::is_watched() { dashboard::PORT } else { 0 };
     match dashboard::open(port, settings, Some(answers.clone()), buttons) {
         Ok(page) => {

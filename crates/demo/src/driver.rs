@@ -1,4 +1,4 @@
-//! Carries out the commands of the pure [`Scenario`], and updates the progress bar.
+//! Executes the commands of the pure [`Scenario`] and updates the progress bar.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,14 +14,14 @@ use crate::observer::{Observer, Snapshot, narrate};
 use crate::progress::{MovingRate, Progress};
 use crate::report::text;
 
-/// How often the observer asks the nodes for their state.
+/// How often the observer polls the nodes.
 pub const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// An event that is reported this many milliseconds after it happened, or later, is marked as late.
+/// An event received at least this long after it occurred is marked as late.
 const LATE_MS: u64 = 1000;
-/// How often the scenario takes a step and the progress bar is drawn.
+/// How often the scenario is stepped and the progress bar redrawn.
 const STEP_EVERY: Duration = Duration::from_millis(50);
 
-/// Observes the nodes for ever, and prints their events above the progress bar.
+/// Polls the nodes indefinitely and prints their events above the progress bar.
 pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix_ms: u64) {
     let mut ticks = tokio::time::interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -29,7 +29,7 @@ pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix
         ticks.tick().await;
         for event in observer.look().await {
             if let Some(text) = narrate(&event, start_unix_ms) {
-                // A node that could not be reached reports its events late.
+                // An unreachable node reports its events only after it recovers.
                 let is_late = event.at_unix_ms + LATE_MS < unix_millis();
                 progress.say(&if is_late { format!("{text}, as it tells now") } else { text });
             }
@@ -37,28 +37,29 @@ pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix
     }
 }
 
-/// Runs the scenario beside the load.
+/// Runs the failure scenario concurrently with the load.
 pub struct Driver {
-    /// The client that sends commands to the nodes.
+    /// Client for sending commands to the nodes.
     pub cluster: Cluster,
-    /// Standard inputs of the demo's own nodes, which also reach a node that simulates a failure. `None` for an attached cluster.
+    /// Stdin handles of the demo's nodes, which work even during a simulated failure. `None` for an attached cluster.
     pub inputs: Option<Inputs>,
-    /// Knows the state of the nodes.
+    /// Tracks node states.
     pub observer: Arc<Observer>,
-    /// How many requests are done, and how many failed.
+    /// Counts of completed and failed requests.
     pub counters: Arc<Counters>,
     pub progress: Progress,
-    /// Decides which nodes fail, and when. `None` if no node shall fail.
+    /// Decides which nodes fail and when. `None` disables failure injection.
     pub scenario: Option<Scenario>,
     pub start: Moment,
-    /// Commands that went wrong, as text for the report.
+    /// Error messages from failed commands, for the report.
     pub troubles: Vec<String>,
-    /// How many failures the nodes were told to simulate.
+    /// Number of failures injected.
     pub commanded: u32,
 }
 
 impl Driver {
-    /// Runs the scenario and the progress bar for ever. The caller drops the future when the clients are done.
+    /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
+    /// finish.
     pub async fn drive(&mut self) {
         let mut ticks = tokio::time::interval(STEP_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -74,7 +75,7 @@ impl Driver {
         }
     }
 
-    /// Takes one step of the scenario and performs its commands.
+    /// Advances the scenario by one step and executes its commands.
     pub async fn step(&mut self, done: u64, snapshot: &Snapshot) {
         let Some(scenario) = &mut self.scenario else { return };
         let seen = observation(now().since(self.start), done, snapshot);
@@ -89,13 +90,13 @@ impl Driver {
         }
     }
 
-    /// Whether a failure that the scenario began still goes on.
+    /// Returns whether an injected failure is still in progress.
     pub fn is_failing(&self) -> bool {
         self.scenario.as_ref().is_some_and(Scenario::is_failing)
     }
 }
 
-/// The input of [`Scenario`], and of the random failures after the report.
+/// Builds the input for [`Scenario`] and for the random failures after the report.
 pub fn observation(at: Duration, done: u64, snapshot: &Snapshot) -> Observation {
     Observation {
         now: at,
@@ -105,10 +106,10 @@ pub fn observation(at: Duration, done: u64, snapshot: &Snapshot) -> Observation 
     }
 }
 
-/// Performs a command of the scenario or of the random failures. Returns a line that says what was done.
+/// Executes a failure command and returns a status line.
 ///
 /// # Errors
-/// The node did not take the command. The error is a line for the user.
+/// Returns a user-facing message if the node did not accept the command.
 pub async fn perform(cluster: &Cluster, inputs: Option<&Inputs>, command: &Command) -> Result<String, String> {
     match command {
         Command::Fail { node, duration } => {

@@ -1,4 +1,4 @@
-//! Compares what users got in normal operation with what they got during each failure: **pure**.
+//! Pure comparison of client-visible metrics in normal operation and during each failure.
 
 use image_cloud_base::id::NodeId;
 use serde::Serialize;
@@ -7,37 +7,37 @@ use crate::outages::{AnswerTimes, Failure};
 use crate::record::Record;
 use crate::write_probe::Write;
 
-/// Normal operation, or one failure until its node was Active again.
+/// Metrics for normal operation, or for one failure up to the node becoming Active again.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Period {
-    /// The node that was away. `None` for normal operation.
+    /// The failed node. `None` for normal operation.
     pub failed: Option<NodeId>,
-    /// Length of the period in seconds, up to the end of the load.
+    /// Duration in seconds, truncated at the end of the load.
     pub seconds: f64,
     pub answers: u64,
     pub answers_per_sec: f64,
-    /// Median latency of the right answers.
+    /// Median latency of successful requests.
     pub p50_ms: Option<f64>,
-    /// Longest latency of the right answers.
+    /// Maximum latency of successful requests.
     pub max_ms: Option<f64>,
-    /// The longest time without any answer.
+    /// Longest gap between responses.
     pub longest_silence_ms: Option<f64>,
-    /// Writes to the key-value store. `None` if the demo wrote nothing.
+    /// Key-value write statistics. `None` if there were no writes.
     pub writes: Option<Writes>,
 }
 
-/// Test writes to the key-value store, which the demo sends one after the other.
+/// Statistics of the sequential probe writes to the key-value store.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Writes {
-    /// How many were acknowledged.
+    /// Number of acknowledged writes.
     pub done: u64,
-    /// How many were given up.
+    /// Number of failed writes.
     pub failed: u64,
-    /// Longest duration of one write, in milliseconds: about the longest time for which nothing could be written.
+    /// Maximum write latency in milliseconds, which approximates the longest write outage.
     pub max_ms: f64,
 }
 
-/// Start and end, in seconds since the load began.
+/// Start and end, in seconds since the load started.
 type Span = (f64, f64);
 
 /// Returns normal operation first, then each failure that overlaps the load.
@@ -75,8 +75,9 @@ fn overlaps((from, until): Span, began: f64, finished: f64) -> bool {
     began <= until && finished >= from
 }
 
-/// The figures of one period. `is_of_period` tells whether a time span overlaps it. Answers count in the period in which they came. A
-/// request's latency counts in every failure that overlaps its wait, and in normal operation only if there is none.
+/// Computes the metrics for one period. `is_of_period` tests whether a time span overlaps it. A response counts in the
+/// period in which it arrived. A request's latency counts in every failure it overlaps, or in normal operation if it
+/// overlaps none.
 fn period(
     failed: Option<NodeId>,
     spans: &[Span],
@@ -99,7 +100,7 @@ fn period(
     let silences = spans.iter().filter_map(|(from, until)| load.longest_gap_ms(*from, *until));
     let touches = |write: &&Write| is_of_period(write.sent.as_secs_f64(), write.finished.as_secs_f64());
     let longest_write = writes.iter().filter(touches).map(|write| write.finished.saturating_sub(write.sent)).max();
-    // Each write counts once, in the period in which it began.
+    // Count each write once, in the period in which it started.
     let written: Vec<&Write> = writes.iter().filter(|write| is_within(write.sent.as_secs_f64())).collect();
     let done = written.iter().filter(|write| write.is_done).count() as u64;
     Period {
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn normal_operation_is_the_time_without_failures() {
-        // Ten answers a second until 6 s, except between 2.0 s, when node 1 fails, and 2.5 s. Node 1 is Active again at 4.14 s.
+        // Ten responses per second until 6 s, with a gap from 2.0 s (node 1 fails) to 2.5 s. Node 1 is Active again at
+        // 4.14 s.
         let moments = (1..=60).map(|turn| turn * 100).filter(|at| !(2001..2500).contains(at));
         let records: Vec<Record> = moments.map(|at| fixture::answered(at, 2, at - 40, at)).collect();
         let write = |sent, finished, is_done| Write {
@@ -156,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_latency_counts_in_each_failure_that_it_overlaps() {
-        // The second request is sent while node 1 is away, from 2.0 s to 4.14 s, and answered long after.
+        // The second request is sent while node 1 is down (2.0 s to 4.14 s) and completes long after.
         let records = [fixture::answered(0, 2, 100, 140), fixture::answered(1, 2, 3000, 9900)];
         let failures = outages::failures(&fixture::events(), &[], &records, START_UNIX_MS);
         let [normal, failure] = periods(&failures, &records, &[]).try_into().unwrap();

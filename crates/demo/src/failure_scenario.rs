@@ -1,11 +1,11 @@
-//! Decides when which node fails: **pure**. Progress and node states go in, and commands come out; there is no clock and no I/O.
+//! Pure failure schedule: maps progress and node states to failure commands, with no clock or I/O.
 //!
-//! The coordinator fails when 25 % of the requests are done, until 45 % are. From 65 % on, once every node is Active again, another node
-//! fails for the same share of the requests. A failure lasts from one to five seconds, and there are never two at the same time.
+//! The coordinator fails from 25% to 45% of the requests. From 65%, once every node is Active again, another node fails
+//! for the same fraction of the requests. Each failure lasts one to five seconds, and failures never overlap.
 //!
-//! A node that simulates a failure ignores the network. The demo's own nodes get the command to recover through their standard input. A
-//! node of an attached cluster cannot be reached that way. So its command to fail includes the length of the failure, which is estimated
-//! from the progress so far.
+//! A node that simulates a failure ignores the network, so the demo's own nodes receive the recover command on stdin.
+//! That is not possible for an attached cluster, so the fail command includes a duration estimated from the progress so
+//! far.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,66 +15,63 @@ use image_cloud_base::protocol::status::NodeState;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-/// The shortest failure of the scenario.
+/// Minimum duration of a scenario failure.
 pub const SHORTEST: Duration = Duration::from_secs(1);
-/// The longest failure of the scenario.
+/// Maximum duration of a scenario failure.
 pub const LONGEST: Duration = Duration::from_secs(5);
-/// Share of finished requests at which the first failure begins.
+/// Percentage of completed requests at which the first failure starts.
 const FIRST_AT_PERCENT: u64 = 25;
-/// Share of finished requests from which on the second failure may begin.
+/// Percentage of completed requests after which the second failure can start.
 const SECOND_AT_PERCENT: u64 = 65;
-/// Share of the requests that a failure covers.
+/// Percentage of the requests that each failure spans.
 const SPAN_PERCENT: u64 = 20;
 
 /// How a failure ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The node gets [`Command::Recover`].
+    /// The node receives [`Command::Recover`].
     OnCommand,
-    /// The node recovers by itself, after the duration in [`Command::Fail`].
+    /// The node recovers on its own after the duration in [`Command::Fail`].
     Estimated,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Number of requests in the whole run.
+    /// Total number of requests in the run.
     pub total: u64,
     pub ending: Ending,
 }
 
-/// The state of the run at one moment.
+/// A snapshot of the run's progress and node states.
 #[derive(Clone, Debug)]
 pub struct Observation {
-    /// Time since the load began.
+    /// Time since the load started.
     pub now: Duration,
-    /// Requests that have a result.
+    /// Number of completed requests.
     pub done: u64,
-    /// Every node with its state. `None` if it does not answer.
+    /// Each node's state, or `None` if it is unreachable.
     pub nodes: BTreeMap<NodeId, Option<NodeState>>,
     pub coordinator: Option<NodeId>,
 }
 
 impl Observation {
-    /// Whether every node is Active.
+    /// Returns whether every node is Active.
     pub fn all_active(&self) -> bool {
         self.nodes.values().all(|state| *state == Some(NodeState::Active))
     }
 }
 
-/// An instruction that the caller has to carry out.
+/// A command for the caller to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Make a node fail.
+    /// Inject a failure into a node.
     Fail {
         node: NodeId,
-        /// How long the failure lasts, unless [`Command::Recover`] ends it earlier.
+        /// Duration of the failure, unless [`Command::Recover`] ends it early.
         duration: Duration,
     },
-    /// End the failure of a node.
-    Recover {
-        /// The node to recover.
-        node: NodeId,
-    },
+    /// End a node's failure.
+    Recover { node: NodeId },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +80,7 @@ enum Phase {
     Failing { failures_so_far: u64, node: NodeId, since: Duration, duration: Duration },
 }
 
-/// The state of the scenario between two steps.
+/// State machine for the failure scenario.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     settings: Settings,
@@ -92,17 +89,17 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// A scenario before its first failure.
+    /// Creates a scenario with no failures yet.
     pub fn new(settings: Settings) -> Self {
         Scenario { settings, phase: Phase::Waiting { failures_so_far: 0 }, failed_before: None }
     }
 
-    /// Whether a failure that the scenario began still goes on.
+    /// Returns whether an injected failure is still in progress.
     pub fn is_failing(&self) -> bool {
         matches!(self.phase, Phase::Failing { .. })
     }
 
-    /// Returns the commands that are due in this state of the run.
+    /// Advances the scenario and returns the commands that are due.
     pub fn step(&mut self, seen: &Observation) -> Vec<Command> {
         match self.phase {
             Phase::Waiting { failures_so_far } => self.begin(failures_so_far, seen),
@@ -130,7 +127,7 @@ impl Scenario {
 
     fn begin(&mut self, failures_so_far: u64, seen: &Observation) -> Vec<Command> {
         let is_due = failures_so_far < 2 && self.percent_done(seen) >= Self::start_percent(failures_so_far);
-        // With no requests left to send, a failure would affect none.
+        // A failure would have no effect once all requests have completed.
         if !is_due || !seen.all_active() || seen.done >= self.settings.total {
             return Vec::new();
         }
@@ -157,7 +154,7 @@ impl Scenario {
         seen.done * 100 / self.settings.total.max(1)
     }
 
-    /// Estimates how long the next 20 % of the requests will take, at the speed so far and with one node less.
+    /// Estimates how long the next 20% of the requests will take at the current rate with one node down.
     fn estimate(&self, seen: &Observation) -> Duration {
         let nodes = seen.nodes.len().max(2) as f64;
         let share = self.settings.total as f64 * SPAN_PERCENT as f64 / 100.0;
@@ -166,7 +163,8 @@ impl Scenario {
     }
 }
 
-/// Random failures after the report: every 30 seconds each Active node fails with a probability of 20 %, for 10 to 20 seconds.
+/// Random failures after the report: every 30 seconds, each Active node has a 20% chance of failing for 10 to 20
+/// seconds.
 #[derive(Debug)]
 pub struct RandomFailures {
     generator: Xoshiro256PlusPlus,
@@ -178,12 +176,12 @@ impl RandomFailures {
     const PROBABILITY: f64 = 0.2;
     const DURATION_MS: std::ops::RangeInclusive<u64> = 10_000..=20_000;
 
-    /// Prepares the failures. The first nodes may fail 30 seconds after `now`.
+    /// Creates the schedule. The first draw is 30 seconds after `now`.
     pub fn new(seed: u64, now: Duration) -> Self {
         RandomFailures { generator: Xoshiro256PlusPlus::seed_from_u64(seed), next_draw: now + Self::EVERY }
     }
 
-    /// Returns the commands that are due in this state of the cluster.
+    /// Returns the commands that are due.
     pub fn step(&mut self, seen: &Observation) -> Vec<Command> {
         if seen.now < self.next_draw {
             return Vec::new();
@@ -191,7 +189,7 @@ impl RandomFailures {
         self.next_draw = seen.now + Self::EVERY;
         let mut commands = Vec::new();
         for (node, state) in &seen.nodes {
-            // Draw for every node, even if it is away. Otherwise its absence would change what the other nodes draw.
+            // Draw for every node, even one that is down, so that node states do not affect the random sequence.
             let fails = self.generator.random_bool(Self::PROBABILITY);
             let duration = Duration::from_millis(self.generator.random_range(Self::DURATION_MS));
             if fails && *state == Some(NodeState::Active) {
@@ -285,7 +283,7 @@ mod tests {
 
     #[test]
     fn without_a_recover_command_the_length_of_a_failure_is_estimated() {
-        // 250 requests took 2 s, so 200 more take 1.6 s with three nodes, and half as long again with two.
+        // 250 requests took 2 s, so 200 more take 1.6 s with three nodes and 1.5 times as long with two.
         let commands = run(
             Ending::Estimated,
             &[
@@ -326,7 +324,7 @@ mod tests {
         };
         assert_eq!(commands_for(5), commands_for(5));
         let commands: Vec<Command> = commands_for(5).into_iter().flatten().collect();
-        // 200 draws for three nodes at 20 %: 120 failures are expected, with a standard deviation of 10.
+        // 200 draws for three nodes at 20% give an expected 120 failures, with a standard deviation of 10.
         assert!((80..=160).contains(&commands.len()), "seed 5: {}", commands.len());
         for command in commands {
             let Command::Fail { duration, .. } = command else { panic!("a random failure ends by itself") };

@@ -1,4 +1,4 @@
-//! Made-up records and events for the tests of the demo.
+//! Synthetic records and events for the demo's tests.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use image_cloud_client::PlacedBy;
 
 use crate::record::{AttemptRecord, Kind, Outcome, Record};
 
-/// Wall time at which the load of the made-up runs begins.
+/// Wall-clock start time of the synthetic runs.
 pub const START_UNIX_MS: u64 = 1_795_230_000_000;
 
 pub fn attempt(node: Option<u16>, placed_by: PlacedBy, failure: Option<&str>) -> AttemptRecord {
@@ -84,7 +84,8 @@ pub fn elected(node: u16, seq: u64, at_ms: i64, term: u64, cause: Cause) -> Even
     event(node, seq, at_ms, EventKind::Elected(result))
 }
 
-/// Two elections, and one failure of the first coordinator: it fails at 2.0 s, recovers from 4.0 s on, and is Active again at 4.14 s.
+/// Returns two elections and one failure: the first coordinator fails at 2.0 s, starts recovering at 4.0 s and is
+/// Active at 4.14 s.
 pub fn events() -> Vec<Event> {
     use NodeState::{Active, Failed, Recovering};
     vec![

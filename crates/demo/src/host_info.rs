@@ -1,4 +1,4 @@
-//! Figures of the machine and of this process: cores, memory, processor time.
+//! Host information and this process's CPU and memory usage.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub fn host() -> Host {
     Host { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
 }
 
-/// Measures what this process uses from a given moment on.
+/// Measures this process's resource usage from a starting point.
 #[derive(Debug)]
 pub struct OwnUsage {
     began: Moment,
@@ -23,12 +23,11 @@ pub struct OwnUsage {
 }
 
 impl OwnUsage {
-    /// Starts the measurement.
     pub fn start() -> OwnUsage {
         OwnUsage { began: now(), cpu_before: process_stats::usage().cpu }
     }
 
-    /// Returns the usage for the report. Memory is measured only here: it is largest at the end, when it holds all records.
+    /// Returns the usage so far. Memory is sampled only here, since it peaks at the end when all records are held.
     pub fn usage(&self) -> Usage {
         let process_stats::Usage { cpu, memory_bytes: memory_max_bytes } = process_stats::usage();
         let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;

@@ -1,4 +1,4 @@
-//! The pictures that the clients send: eight photo-like ones made from the seed, or the user's own files.
+//! Input images for the load: eight photo-like images generated from the seed, or the user's own files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,21 +8,21 @@ use image_cloud_image::synthetic_photo::{EncodingError, photographs};
 use image_cloud_image::{Format, Limits, capacity, probe};
 use thiserror::Error;
 
-/// A picture file that the clients send.
+/// An image file that the clients send.
 #[derive(Clone, Debug)]
 pub struct Picture {
     pub name: String,
-    /// The part of its media type after `image/`, such as `jpeg`.
+    /// The media subtype, e.g. `jpeg`.
     pub format: &'static str,
-    /// Width and height in pixels, as stored in the file. Zeros if the demo cannot decode the format.
+    /// Width and height in pixels, as stored in the file. Zero if the format cannot be decoded.
     pub size: (u32, u32),
-    /// Whether the picture has room for the label that the demo writes.
+    /// Whether the image has enough capacity for the demo's label.
     pub takes_label: bool,
-    /// The content of the file.
+    /// The file contents.
     pub bytes: Bytes,
 }
 
-/// Why there are no pictures to send.
+/// An error loading or generating the input images.
 #[derive(Debug, Error)]
 pub enum PictureError {
     #[error("cannot read --images {path}: {source}")]
@@ -33,18 +33,18 @@ pub enum PictureError {
     NoneToLabel { path: PathBuf },
     #[error("the pictures in --images {path} take more than {} MiB; use fewer or smaller ones", TOTAL_LIMIT_BYTES >> 20)]
     TooMuch { path: PathBuf },
-    /// The encoder failed. Only a bug in this program can cause that.
+    /// The encoder failed, which indicates a bug.
     #[error("cannot make the demo's pictures: {0}")]
     Encoding(#[from] EncodingError),
 }
 
-/// The most bytes of all pictures together, because the run keeps them in memory.
+/// Limit on the combined size of the images, which are all held in memory.
 const TOTAL_LIMIT_BYTES: u64 = 1 << 30;
 
-/// Makes the eight pictures that belong to a seed.
+/// Generates the eight test images for a seed.
 ///
 /// # Errors
-/// [`PictureError::Encoding`] only.
+/// Returns only [`PictureError::Encoding`].
 pub fn make(seed: u64) -> Result<Vec<Picture>, PictureError> {
     let made = photographs(seed)?.into_iter().zip(1..);
     Ok(made
@@ -56,23 +56,23 @@ pub fn make(seed: u64) -> Result<Vec<Picture>, PictureError> {
         .collect())
 }
 
-/// Pictures from the user's own directory.
+/// Images loaded from the user's directory.
 #[derive(Debug)]
 pub struct OwnPictures {
-    /// The pictures, ordered by file name.
+    /// The images, sorted by file name.
     pub pictures: Vec<Picture>,
-    /// Names of the files that are not pictures.
+    /// Names of the files that are not images.
     pub skipped: Vec<String>,
 }
 
-/// Room that the demo's label needs, in bytes.
+/// Capacity required for the demo's label.
 const LABEL_ROOM_BYTES: u64 = 64;
 
-/// Loads every picture that lies directly in `directory`. The content of a file decides whether it is a picture, not its name. Only with
-/// `labels` does it check which pictures have room for a label, because it must decode each of them for that.
+/// Loads every image in `directory` (not recursively), detecting images by content rather than by name. Label capacity
+/// is checked only if `labels` is set, because that requires decoding each image.
 ///
 /// # Errors
-/// The directory cannot be read, has no picture in it, or has more than fits in memory.
+/// Fails if the directory cannot be read, contains no images, or exceeds the memory limit.
 pub fn load(directory: &Path, labels: bool) -> Result<OwnPictures, PictureError> {
     let unreadable = |source| PictureError::Directory { path: directory.to_owned(), source };
     let mut paths = fs::read_dir(directory)

@@ -1,5 +1,5 @@
-//! Ctrl-C and SIGTERM. The first signal ends the run in order. The second one ends the process at once; the standard input of each node
-//! then closes, so the nodes end themselves.
+//! Ctrl-C and SIGTERM handling. The first signal stops the run gracefully. The second exits the process immediately,
+//! which closes each node's stdin and thereby stops the nodes.
 
 use std::future::Future;
 
@@ -8,18 +8,18 @@ use tokio::sync::watch;
 pub use image_cloud_base::signals::Interrupt;
 use image_cloud_base::signals::StopSignals;
 
-/// Tells the rest of the program which signal came first.
+/// Broadcasts the first signal received.
 pub struct Signals(watch::Receiver<Option<Interrupt>>);
 
-/// Begins to listen for signals.
+/// Installs the signal handlers.
 ///
 /// # Errors
-/// The system does not let the process listen to signals.
+/// Fails if a handler cannot be registered.
 pub fn listen() -> std::io::Result<Signals> {
     let mut signals = StopSignals::listen()?;
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
-        // Without a receiver the run is over, and nobody needs the signal.
+        // If all receivers are gone, the run is already over.
         let _ = sender.send(Some(signals.next().await));
         std::process::exit(i32::from(signals.next().await.exit_code()));
     });
@@ -27,10 +27,10 @@ pub fn listen() -> std::io::Result<Signals> {
 }
 
 impl Signals {
-    /// Runs `work`. If a signal comes first, drops `work` unfinished. If one came earlier, does not begin `work` at all.
+    /// Runs `work`, canceling it on a signal. If a signal was already received, `work` is never polled.
     ///
     /// # Errors
-    /// A signal came. The error says which.
+    /// Returns the signal that interrupted the work.
     pub async fn run_until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, Interrupt> {
         let mut signals = self.0.clone();
         let signal = async {

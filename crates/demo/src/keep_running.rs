@@ -1,4 +1,5 @@
-//! What follows the report in a terminal: the cluster stays up, nodes fail at random, and events are printed until Ctrl-C.
+//! Keeps the cluster running after the report in interactive use, injecting random failures and printing events until
+//! Ctrl-C.
 
 use std::time::Duration;
 
@@ -13,16 +14,16 @@ use crate::report::text;
 use crate::setup::Prepared;
 use crate::terminal;
 
-/// After this long without an event, a line shows the state of the nodes.
+/// Idle time after which the node states are printed.
 const STATE_LINE_AFTER: Duration = Duration::from_secs(30);
 
-/// Makes nodes fail and prints events until the output is closed. The caller drops the future on Ctrl-C. The printed times count from
-/// `start_unix_ms`, when the load began.
+/// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
+/// are relative to `start_unix_ms`, the start of the load.
 pub async fn keep_running(prepared: &Prepared, start_unix_ms: u64) {
     let Prepared { options, cluster, observer, own, .. } = prepared;
     let inputs = own.as_ref().map(|own| own.lock().inputs());
-    // Nodes of an attached cluster fail only if the user asked for it. With `--failures random` the demo's nodes fail by themselves,
-    // without a command from here.
+    // Inject failures into an attached cluster only on request. With `--failures random`, the demo's nodes simulate
+    // failures themselves.
     let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureMode::None);
     let sends_failures = may_fail && options.failures != FailureMode::Random;
     let start = now();

@@ -1,24 +1,24 @@
-//! The load generator: it starts a cluster (or attaches to one), sends image jobs to it while nodes fail, checks every answer and writes a
-//! report. Records become statistics, and statistics become a report, which printers write. All of these steps are pure.
+//! The load generator: starts or attaches to a cluster, sends it image jobs while injecting failures, verifies every
+//! response and writes a report. The pipeline from records to statistics to formatted report is pure.
 //!
-//! | file | what it is |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`options`], [`threshold`] | the command line |
-//! | [`plan`], [`pictures`] | the requests and their pictures, which follow from the seed alone |
-//! | [`scenario`] | **pure**: progress and node states in, failures out |
-//! | [`cluster`], [`observer`], [`driver`] | start the demo's own nodes; observe nodes; make them fail |
-//! | [`clients`], [`verify`], [`checker`] | actors that send requests; workers that check the answers; what makes an answer right |
-//! | [`page`] | the live page of the demo's cluster |
-//! | [`share`] | users who race for counted views, and the **pure** proof that none was overspent or lost |
-//! | [`tour`] | the story of one sealed photograph, step by step |
-//! | [`lesson`] | five experiments for people who learn how a cluster works |
-//! | [`replicas`] | whether all nodes have the same data; the tour and the lessons ask this |
-//! | [`writes`] | whether the key-value store accepts writes during the load |
-//! | [`record`] → [`statistics`], [`outages`], [`periods`] → [`report`] | **pure**: turn what happened into what is printed |
-//! | [`compare`] | what changed between two runs |
-//! | [`run`] | the steps of a run in order: [`preparation`], [`load`], report, and the cluster that goes on [`afterwards`] |
-//! | [`run_directory`], [`progress`], [`terminal`] | the run's files, the progress bar, standard output |
-//! | [`interrupt`], [`machine`] | Ctrl-C; cores and memory |
+//! | [`options`], [`threshold`] | Command line |
+//! | [`plan`], [`pictures`] | Requests and test images, derived from the seed |
+//! | [`scenario`] | Pure failure schedule, driven by progress and node states |
+//! | [`cluster`], [`observer`], [`driver`] | Start local nodes; poll nodes; inject failures |
+//! | [`clients`], [`verify`], [`checker`] | Client actors; verification workers; verification rules |
+//! | [`page`] | Live page for the demo's cluster |
+//! | [`share`] | Users racing for counted views, and a pure proof that none was overspent or lost |
+//! | [`tour`] | Step-by-step walkthrough of sealing one photo |
+//! | [`lesson`] | Five guided experiments for learners |
+//! | [`replicas`] | Replica consistency check, used by the tour and the lessons |
+//! | [`writes`] | Write-availability probe for the key-value store |
+//! | [`record`] → [`statistics`], [`outages`], [`periods`] → [`report`] | Pure pipeline from raw results to the report |
+//! | [`compare`] | Comparison of two runs |
+//! | [`run`] | The phases of a run: [`preparation`], [`load`], report and [`afterwards`] |
+//! | [`run_directory`], [`progress`], [`terminal`] | Output files, progress bar, stdout |
+//! | [`interrupt`], [`machine`] | Signal handling; host information |
 
 pub mod clients;
 pub mod cluster;

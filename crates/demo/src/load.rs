@@ -1,5 +1,5 @@
-//! The load of a run: clients send requests, nodes fail, and answers are checked. It also waits for the last recovery and proves the users'
-//! rights.
+//! The load phase of a run: sends requests, injects failures and verifies responses, then waits for the last recovery
+//! and verifies the users' rights.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,34 +28,34 @@ use crate::share::reconcile::RightsProof;
 use crate::verifier::{self, Findings};
 use crate::write_probe::{Write, Writer};
 
-/// How long the load waits at its end until every node is Active again.
+/// How long to wait after the load for every node to become Active again.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The result of the load.
+/// The results of the load phase.
 pub struct LoadResult {
-    /// The records of all requests, in the order of the plan.
+    /// One record per request, in plan order.
     pub records: Vec<Record>,
-    /// How many answers were checked, how many were wrong, and what the checks cost.
+    /// Verification counts and cost.
     pub verification: Verification,
     pub start_unix_ms: u64,
-    /// Writes to the key-value store during the load. Only the demo's own cluster gets any.
+    /// Probe writes to the key-value store during the load. Empty for an attached cluster.
     pub writes: Vec<Write>,
-    /// Processor time and memory of the demo itself.
+    /// CPU time and memory of the demo process.
     pub demo_process: Usage,
-    /// Notes for the reader of the report.
+    /// Notes for the report.
     pub notes: Vec<String>,
-    /// The signal that ended the load early.
+    /// The signal that interrupted the load, if any.
     pub cut_short_by: Option<Interrupt>,
-    /// Whether every node was Active again in time.
+    /// Whether all nodes recovered in time.
     pub all_back: bool,
-    /// The proof about the users' rights, with `--op share`.
+    /// The rights proof, with `--op share`.
     pub rights: Option<RightsProof>,
 }
 
-/// Sends the planned requests until each has a result or the user interrupts.
+/// Sends the planned requests until all complete or the user interrupts.
 ///
 /// # Errors
-/// The system cannot start a thread, or a task has panicked.
+/// Fails if a thread cannot be spawned or a task panics.
 pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResult> {
     let Prepared { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } = &*prepared;
     let plan = Plan {
@@ -70,7 +70,7 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
     let total = plan.total();
     let own_key = own.as_ref().map(|own| ClusterKey::new(own.lock().key().0));
     let cluster_key = own_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
-    // Leave half of the cores to the nodes, which need them more than the checks do.
+    // Leave half the cores to the nodes, which need them more than verification does.
     let checking_workers = (host.cores / 2).max(1);
     let checker = Arc::new(ImageChecker { cluster_key, limits: Limits::default() });
     let (queue, workers) = verifier::start(checker, checking_workers)?;
@@ -99,7 +99,7 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
     let clients: Vec<_> = (0..run.clients).map(|number| Client::new(number, shared.clone()).start()).collect();
     drop(shared);
 
-    // The demo writes no keys into a cluster that existed before it.
+    // Never write keys to an attached cluster.
     let writer = own.as_ref().map(|_| Writer::start(cluster.clone(), start));
     let inputs = own.as_ref().map(|own| own.lock().inputs());
     let ending = if inputs.is_some() { Ending::OnCommand } else { Ending::Estimated };
@@ -125,7 +125,7 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
     });
     if sent.await.is_err() {
         progress.say("interrupted: waiting a second for what is under way (again: stop at once)");
-        // The clients still hold the receiver, so this send does not fail.
+        // Cannot fail: the clients still hold the receiver.
         let _ = stopper.send(true);
         sending.await;
     }
@@ -134,7 +134,7 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
     let demo_process = own_usage.usage();
     let writes = writer.map(Writer::finish).unwrap_or_default();
 
-    // After an interrupt, `run_until_interrupted` does not even begin this work.
+    // After an interrupt, `run_until_interrupted` skips this work entirely.
     let afterwards = signals.run_until_interrupted(async {
         let all_back = wait_for_recovery(&mut driver, options.failures, total).await;
         let rights = match share {
@@ -174,7 +174,7 @@ async fn collect(mut received: mpsc::Receiver<Record>, answers: Answers) -> Vec<
     records
 }
 
-/// Sorts the records into the order of the plan, and marks the answers that the checks found wrong.
+/// Sorts the records into plan order and marks the responses that failed verification.
 fn apply_findings(mut records: Vec<Record>, findings: Findings) -> Vec<Record> {
     records.sort_by_key(|record| record.index);
     for (index, why) in findings.wrong {
@@ -187,7 +187,7 @@ fn apply_findings(mut records: Vec<Record>, findings: Findings) -> Vec<Record> {
     records
 }
 
-/// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` if this takes too long.
+/// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` on timeout.
 async fn wait_for_recovery(driver: &mut Driver, failures: FailureMode, total: u64) -> bool {
     if failures == FailureMode::None {
         driver.observer.look().await;
@@ -198,7 +198,7 @@ async fn wait_for_recovery(driver: &mut Driver, failures: FailureMode, total: u6
         let snapshot = driver.observer.snapshot();
         driver.step(total, &snapshot).await;
         if !driver.is_failing() && snapshot.is_settled(snapshot.nodes.len()) {
-            // Give the observer time for one more look, which brings the last events.
+            // Wait for one more poll to pick up the last events.
             tokio::time::sleep(LOOK_EVERY).await;
             return true;
         }

@@ -1,4 +1,4 @@
-//! Polls the nodes several times a second. Collects their states, loads and memory, and every event exactly once.
+//! Polls the nodes several times per second, collecting their states, load, memory usage and every event exactly once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,38 +15,38 @@ use crate::cluster::ClusterError;
 use crate::outages::{self, Silence};
 use crate::report::{NodeRow, Usage, text};
 
-/// How many events are kept for the report. Later ones are still printed.
+/// Maximum number of events retained for the report. Later events are still printed.
 const EVENT_LIMIT: usize = 100_000;
-/// The shortest silence of a node that counts. On a busy machine a healthy node may be silent for a shorter time.
+/// Minimum time without a response for a node to count as down. A healthy node on a busy machine may pause for less.
 const SILENCE_MS: u64 = 2000;
 
-/// How long nodes may take to start and to elect a coordinator.
+/// Time allowed for the nodes to start and elect a coordinator.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The state of the cluster at the last look.
+/// The cluster's state at the last poll.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    /// Every node that has ever answered, with its state. `None` if it did not answer at the last look.
+    /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
     pub nodes: BTreeMap<NodeId, Option<NodeState>>,
-    /// The confirmed coordinator of the highest term that any node knows.
+    /// The confirmed coordinator with the highest term reported by any node.
     pub coordinator: Option<Leadership>,
 }
 
 impl Snapshot {
-    /// Whether at least `expected` nodes have answered so far, all of them are Active, and one of them is the coordinator.
+    /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
     pub fn is_settled(&self, expected: usize) -> bool {
         let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
         let led = self.coordinator.is_some_and(|leadership| self.nodes.contains_key(&leadership.node));
         active >= expected && active == self.nodes.len() && led
     }
 
-    /// The nodes in few words, for the progress bar: `1  2*  3 silent`. The state `Active` is left out.
+    /// Formats the nodes for the progress bar, omitting the `Active` state: `1  2*  3 unreachable`.
     pub fn marks(&self) -> String {
         self.line().replace(&format!(" {}", NodeState::Active), "")
     }
 
-    /// The nodes on one line, each with its state. A star marks the coordinator.
+    /// Formats the nodes and their states on one line. An asterisk marks the coordinator.
     pub fn line(&self) -> String {
         let states = self.nodes.iter().map(|(node, state)| {
             let mark = if self.coordinator.is_some_and(|leadership| leadership.node == *node) { "*" } else { "" };
@@ -57,7 +57,7 @@ impl Snapshot {
     }
 }
 
-/// Sums of a node's counters since the load began. A restart sets the node's own counters to zero, but not these.
+/// A node's counters accumulated since the load started. Unlike the node's own counters, they survive restarts.
 #[derive(Clone, Copy, Debug, Default)]
 struct CounterSums {
     cpu_ms: u64,
@@ -68,8 +68,7 @@ struct CounterSums {
 }
 
 impl CounterSums {
-    /// Adds the difference between two statuses of a node. If its process was started anew in between, adds everything that the new process
-    /// has counted.
+    /// Adds the delta between two statuses. If the node restarted in between, adds the new process's full counts.
     fn add(&mut self, before: Option<&NodeStatus>, status: &NodeStatus) {
         let before = before.filter(|before| before.uptime_ms <= status.uptime_ms);
         let more = |count: fn(&NodeStatus) -> u64| count(status).saturating_sub(before.map_or(0, count));
@@ -81,15 +80,15 @@ impl CounterSums {
     }
 }
 
-/// The observations of one node.
+/// Accumulated observations of one node.
 #[derive(Debug, Default)]
 struct ObservedNode {
     address: String,
     state: Option<NodeState>,
     last: Option<(NodeStatus, Moment)>,
-    /// Wall time of its last answer.
+    /// Wall-clock time of the last response.
     answered_unix_ms: u64,
-    /// Wall time of the first look after this answer at which it was silent. `None` if it answered at the last look.
+    /// Wall-clock time of the first missed poll since the last response. `None` if the node responded to the last poll.
     missed_unix_ms: Option<u64>,
     sums: CounterSums,
     load_sum: f64,
@@ -103,11 +102,11 @@ struct Observations {
     nodes: BTreeMap<NodeId, ObservedNode>,
     coordinator: Option<Leadership>,
     events: Vec<Event>,
-    /// Events for killed nodes, which the next look returns.
+    /// Synthetic events for killed nodes, returned by the next poll.
     killed: Vec<Event>,
-    /// Silences that have ended.
+    /// Completed periods of unresponsiveness.
     silences: Vec<Silence>,
-    /// Wall time of the last look.
+    /// Wall-clock time of the last poll.
     looked_unix_ms: u64,
     load_began: Option<Moment>,
 }
@@ -119,12 +118,12 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Makes an observer with a client of its own.
+    /// Creates an observer with its own client.
     ///
     /// # Errors
-    /// No client can be made with these settings.
+    /// Fails if the client settings are invalid.
     pub fn new(settings: ClientSettings) -> Result<Observer, ClientError> {
-        // A short timeout, so that one silent node does not delay the look at the others.
+        // Use a short timeout so that an unresponsive node does not stall the poll.
         let settings = ClientSettings { query_timeout: Duration::from_millis(300), ..settings };
         let poller = tokio::sync::Mutex::new(observe::Observer::new(Cluster::new(settings)?));
         Ok(Observer { poller, observations: Mutex::default() })
@@ -134,7 +133,7 @@ impl Observer {
         self.observations.lock()
     }
 
-    /// Looks at all nodes once. Returns the new events, oldest first.
+    /// Polls all nodes once and returns the new events, oldest first.
     pub async fn look(&self) -> Vec<Event> {
         let Look { reports, overview, mut events } = self.poller.lock().await.look().await;
         let (at, wall) = (now(), unix_millis());
@@ -163,7 +162,7 @@ impl Observer {
         events
     }
 
-    /// Adds an event for a node that was killed, which cannot report this itself. `why` is the reason to show.
+    /// Records a failure event on behalf of a killed node. `why` is the reason to display.
     pub fn note_killed(&self, node: NodeId, why: &str) {
         let mut observations = self.observations();
         let Some(status) = observations.nodes.get(&node).and_then(|seen| seen.last.as_ref()).map(|(status, _)| status)
@@ -171,17 +170,17 @@ impl Observer {
             return;
         };
         let what = EventKind::StateChanged { from: status.state, to: NodeState::Failed, why: why.to_owned() };
-        // The sequence number 0 puts this event before all those of the node's next process.
+        // Sequence number 0 sorts this event before those of the node's next process.
         let event =
             Event { seq: 0, at_unix_ms: unix_millis(), node, term: status.term, state: NodeState::Failed, what };
         observations.killed.push(event);
     }
 
-    /// Looks until the cluster is settled, with at least `expected` nodes. Hands the new events of each look to `each_look`, which may end
-    /// the wait with an error.
+    /// Polls until the cluster has settled with at least `expected` nodes. Passes each poll's new events to
+    /// `each_look`, which can abort the wait by returning an error.
     ///
     /// # Errors
-    /// [`ClusterError::NotReady`] after 30 seconds, or the error of `each_look`.
+    /// Returns [`ClusterError::NotReady`] after 30 seconds, or the error from `each_look`.
     pub async fn until_settled(
         &self,
         expected: usize,
@@ -208,7 +207,7 @@ impl Observer {
         Snapshot { nodes, coordinator: observations.coordinator }
     }
 
-    /// Starts the measurement of loads, processor time and memory for the report.
+    /// Resets the load, CPU and memory measurements at the start of the load.
     pub fn begin_load(&self) {
         let mut observations = self.observations();
         observations.load_began = Some(now());
@@ -218,12 +217,12 @@ impl Observer {
         }
     }
 
-    /// The events so far, up to a limit of 100,000.
+    /// Returns the events so far, up to 100,000.
     pub fn events(&self) -> Vec<Event> {
         self.observations().events.clone()
     }
 
-    /// The times in which a node did not answer, if they are too long to be explained by a busy machine.
+    /// Returns the periods in which a node was unresponsive for longer than a busy machine would explain.
     pub fn silences(&self) -> Vec<Silence> {
         let observations = self.observations();
         let open =
@@ -231,7 +230,7 @@ impl Observer {
         observations.silences.iter().copied().chain(open).collect()
     }
 
-    /// The nodes as rows of the report. The number of answers is still zero in each row.
+    /// Returns one report row per node, with the response counts left at zero.
     pub fn rows(&self) -> Vec<NodeRow> {
         let observations = self.observations();
         let row = |(node, seen): (&NodeId, &ObservedNode)| {
@@ -262,7 +261,7 @@ impl Observer {
 }
 
 impl ObservedNode {
-    /// The node's silence up to `at_unix_ms`, if it is long enough to count.
+    /// Returns the node's ongoing unresponsive period as of `at_unix_ms`, if it is long enough to count.
     fn silence(&self, node: NodeId, at_unix_ms: u64) -> Option<Silence> {
         let is_long = self.missed_unix_ms.is_some_and(|missed| at_unix_ms.saturating_sub(missed) >= SILENCE_MS);
         is_long.then_some(Silence { node, from_unix_ms: self.answered_unix_ms, until_unix_ms: None })
@@ -280,7 +279,8 @@ impl ObservedNode {
     }
 }
 
-/// An event as a line for people who watch the run. Minor events give `None`. Times count from `start_unix_ms`, when the load began.
+/// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
+/// start of the load.
 pub fn narrate(event: &Event, start_unix_ms: u64) -> Option<String> {
     let at = text::moment(outages::seconds_since(start_unix_ms, event.at_unix_ms));
     let node = event.node;

@@ -1,4 +1,4 @@
-//! The command line in two steps: [`Arguments`] has its syntax, and [`Options`] its meaning.
+//! The demo's command line: [`Arguments`] holds the parsed flags and [`Options`] the validated settings.
 
 use std::path::{Path, PathBuf};
 
@@ -34,102 +34,102 @@ const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 a request failed or an answer was wrong, 2 usage, 3 no such run, 4 no cluster, 6 a damaged run, 99 a threshold was \
 missed, 130 (Ctrl-C) or 143 (SIGTERM) interrupted with a partial report.";
 
-/// Starts a cluster, sends it pictures while nodes fail, checks every answer and reports
+/// Start a cluster, send it images while injecting failures, verify every response and print a report
 #[derive(Clone, Debug, Parser)]
 #[command(name = "demo", version, before_help = EXAMPLES, after_help = EXIT_CODES)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Arguments {
-    /// Something else than a run with a report.
+    /// Subcommand to run instead of a load test.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// Client actors that send at the same time.
+    /// Number of concurrent clients
     #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = whole::<u32>(1..=10_000))]
     pub clients: u32,
-    /// Requests of each client.
+    /// Number of requests per client
     #[arg(long, short = 'n', default_value_t = 200, value_name = "N", value_parser = whole::<u32>(1..=1_000_000))]
     pub requests: u32,
-    /// Nodes of the demo's own cluster.
+    /// Number of nodes to start
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = whole(1..=MEMBERS_LIMIT as u16), conflicts_with = "attach")]
     pub nodes: u16,
-    /// What the clients ask for.
+    /// Operation to request
     #[arg(long, value_enum, default_value_t = WorkMix::Seal)]
     pub op: WorkMix,
-    /// Your own pictures: every image file directly in this directory. Default: eight made from the seed.
+    /// Use the image files in this directory (not recursive) [default: eight images generated from the seed]
     #[arg(long, value_name = "DIR")]
     pub images: Option<PathBuf>,
-    /// Open model: this many requests a second in all, timed from the planned send.
+    /// Total request rate in req/s (open loop); latency is measured from the scheduled send time
     #[arg(long, short = 'r', value_name = "R")]
     pub rate: Option<f64>,
-    /// Which nodes fail: by the scenario (the coordinator, then another), at random, or none. Default: scenario; none with --attach.
+    /// Failure injection mode [default: scenario, or none with --attach]
     #[arg(long, value_enum)]
     pub failures: Option<FailureMode>,
-    /// Seed of everything that is drawn by lot; printed first. Default: a new one.
+    /// Random seed, printed at the start of the run [default: generated]
     #[arg(long, value_name = "SEED")]
     pub seed: Option<u64>,
-    /// Which answers are checked: all, none, or about N of them.
+    /// Responses to verify: all, none, or a sample of about N
     #[arg(long, default_value = "all", value_name = "all|none|N")]
     pub verify: Verify,
-    /// A limit that the run must keep, such as 'p95<250ms' or 'success_rate>=1'; may be repeated. Missed: exit 99.
+    /// Pass/fail threshold, e.g. 'p95<250ms' or 'success_rate>=1'; can be repeated; exits with code 99 if missed
     #[arg(long, value_name = "EXPR")]
     pub threshold: Vec<Threshold>,
-    /// A running cluster instead of the demo's own: the HTTP address of one of its nodes, or of several.
+    /// Use a running cluster instead of starting one: the HTTP address of one or more of its nodes
     #[arg(long, value_name = "URL,...", value_delimiter = ',')]
     pub attach: Vec<String>,
-    /// With --attach: the key with which locked pictures are opened to check them. Default: data/cluster/cluster.key.
+    /// With --attach: cluster key for verifying encrypted images [default: data/cluster/cluster.key]
     #[arg(long, value_name = "PATH", requires = "attach")]
     pub cluster_key: Option<PathBuf>,
-    /// With --attach: the certificate of the cluster's authority, for https addresses.
+    /// With --attach: CA certificate for https addresses
     #[arg(long, env = "CLOUD_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// With --attach: the file of the cluster's admin token. Default: data/cluster/admin.token, if it is there.
+    /// With --attach: admin token file [default: data/cluster/admin.token, if it exists]
     #[arg(long, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
-    /// Directory of the report. Default: runs/TIME-ID.
+    /// Output directory for the report [default: runs/TIME-ID]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// After the report keep the cluster and go on with random failures until Ctrl-C, as in a terminal.
+    /// After the report, keep the cluster running with random failures until Ctrl-C (the default in a terminal)
     #[arg(long, conflicts_with = "exit")]
     pub keep_running: bool,
-    /// Exit after the report, even in a terminal.
+    /// Exit after the report, even in a terminal
     #[arg(long)]
     pub exit: bool,
-    /// No progress bar.
+    /// Hide the progress bar
     #[arg(long)]
     pub no_progress: bool,
-    /// No page that shows the run while it goes on.
+    /// Do not serve the live page
     #[arg(long)]
     pub no_page: bool,
 }
 
-/// What the demo does instead of a run.
+/// Alternatives to the default load test.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// What becomes of one locked photograph, step by step, with pictures
+    /// Follow one photo through encryption, step by step, with illustrations
     Tour(tour::Arguments),
-    /// Five experiments with a cluster that loses nodes and links, explained step by step
+    /// Run five guided experiments with node failures and network partitions
     Lesson(lesson::Arguments),
-    /// What changed between two runs, and whether it is more than noise
+    /// Compare two runs and show whether the differences exceed noise
     Compare(compare::Arguments),
 }
 
-/// Which nodes fail during the load.
+/// How failures are injected during the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureMode {
-    /// None.
+    /// No failures
     None,
-    /// The coordinator at 25 % of the requests, another node at 65 %.
+    /// The coordinator fails at 25% of the requests, and another node at 65%
     Scenario,
-    /// Every 30 s each node with a probability of 20 %, for 10 to 20 s.
+    /// Every 30 s, each node has a 20% chance of failing for 10 to 20 s
     Random,
 }
 
-/// Arguments that contradict one another. The program exits with code 2, and each text names the flags.
+/// Invalid or conflicting arguments (exit code 2). Each message names the flags involved.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum UsageError {
     #[error("--rate {0} cannot be kept: use a number of requests a second from 0.1 to 100000")]
     Rate(String),
-    /// The run would have more requests than memory has room for records.
+    /// The run's records would not fit in memory.
     #[error(
         "--clients {clients} × --requests {requests} = {total} requests; at most {} fit in one run",
         Options::TOTAL_LIMIT
@@ -150,55 +150,53 @@ pub enum UsageError {
     Secret { flag: &'static str, why: String },
 }
 
-/// Where the nodes come from.
+/// The cluster to run against.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     Own {
-        /// Number of nodes of the demo's own cluster.
+        /// Number of local nodes to start.
         nodes: u16,
     },
     /// A cluster that is already running.
     Attached {
-        /// The HTTP addresses of its nodes, as `http://host:port` or `https://host:port`.
+        /// Node addresses, as `http://host:port` or `https://host:port`.
         addresses: Vec<String>,
     },
 }
 
 impl Arguments {
-    /// The requests of all clients together.
+    /// Returns the total number of requests across all clients.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests)
     }
 }
 
-/// The checked arguments, with all defaults filled in.
+/// Validated arguments with defaults applied.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The arguments as given.
+    /// The raw arguments.
     pub arguments: Arguments,
-    /// Where the nodes come from.
     pub target: Target,
-    /// Which nodes fail.
     pub failures: FailureMode,
     pub seed: u64,
-    /// The key of an attached cluster, if answers are to be checked with it.
+    /// The attached cluster's key, if verification needs it.
     pub cluster_key: Option<secrets::KeyBytes>,
-    /// The admin token for an attached cluster, and the certificate authorities that the demo trusts there.
+    /// Admin token and trusted CAs for an attached cluster.
     pub credentials: ClientCredentials,
 }
 
 impl Options {
-    /// The most requests in one run. Memory limits them, because their records are kept until the report.
+    /// Maximum requests per run, bounded by the memory needed to hold their records until the report.
     pub const TOTAL_LIMIT: u64 = 5_000_000;
-    /// Path of the cluster's key, for a cluster that runs on this machine.
+    /// Default cluster key path for a cluster on this machine.
     pub const DEFAULT_KEY: &str = "data/cluster/cluster.key";
-    /// Path of the admin token, for a cluster that runs on this machine.
+    /// Default admin token path for a cluster on this machine.
     pub const DEFAULT_TOKEN: &str = "data/cluster/admin.token";
 
-    /// Checks the arguments and fills in the defaults. Uses `fresh_seed` if no seed is given.
+    /// Validates the arguments and applies defaults. Uses `fresh_seed` if no seed is given.
     ///
     /// # Errors
-    /// Some arguments contradict one another. The error names the flags.
+    /// Fails on invalid or conflicting arguments.
     pub fn resolve(arguments: Arguments, fresh_seed: u64) -> Result<Options, UsageError> {
         if let Some(rate) = arguments.rate
             && !(0.1..=100_000.0).contains(&rate)
@@ -242,8 +240,8 @@ impl Options {
     }
 }
 
-/// Reads the authority and the admin token for an attached cluster. Files that the user names must exist; the default token is used only if
-/// it exists.
+/// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
+/// token is optional.
 fn credentials(arguments: &Arguments) -> Result<ClientCredentials, UsageError> {
     let wrong = |flag| move |error: SecretsError| UsageError::Secret { flag, why: error.to_string() };
     let authorities = arguments.ca.as_deref().map(secrets::read_certificates).transpose().map_err(wrong("--ca"))?;
@@ -276,7 +274,7 @@ mod tests {
     fn help_starts_with_examples_and_ends_with_exit_codes() {
         let help = Arguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
         assert!(help.starts_with("Examples:\n  demo "), "{help}");
-        // The help is wrapped to the terminal's width, so compare its words.
+        // Help text is wrapped to the terminal width, so normalize whitespace.
         let words: Vec<&str> = help.split_whitespace().collect();
         assert!(words.join(" ").contains("99 a threshold was missed"), "{help}");
     }

@@ -1,11 +1,11 @@
-//! Reconstructs the elections and failures of a run from the nodes' events, the nodes' silences and the records of the requests: **pure**.
+//! Pure reconstruction of a run's elections and failures from node events, unresponsive periods and request records.
 //!
-//! Two figures measure what a failure cost, because users ask two questions.
-//! * *Cluster window*: the longest interval in which no request of the whole run was answered, from the start of the failure until its node
-//!   was Active again. "For how long did nothing work?"
-//! * *Longest wait*: the longest time until another node answered a request that the failure touched. A failure touches a request if one of
-//!   the request's attempts went to the failed node and failed while this node was away. The time runs from the start of the failure, or
-//!   from the send if that was later. "How long did the unluckiest user wait because of it?"
+//! Two metrics measure the impact of a failure:
+//! * *Cluster window*: the longest interval without any successful response, between the start of the failure and the
+//!   node becoming Active again. It measures total unavailability.
+//! * *Longest wait*: the longest time until an affected request succeeded on another node. A request is affected if one
+//!   of its attempts failed on the node while it was down. The time is measured from the start of the failure or the
+//!   send time, whichever is later. It measures the worst delay for a single user.
 
 use std::collections::BTreeSet;
 
@@ -17,37 +17,37 @@ use serde::Serialize;
 
 use crate::record::Record;
 
-/// One confirmed election. Times are seconds since the load began, so the time of the first election is negative.
+/// A confirmed election. Times are seconds since the load started, so the first election's time is negative.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Election {
     /// When Raft confirmed the election.
     pub at_s: f64,
-    /// The winner, the node that called the election, the cause, every load, the votes, and the duration.
+    /// The winner, initiator, cause, node loads, votes and duration.
     #[serde(flatten)]
     pub result: ElectionResult,
 }
 
 impl Election {
-    /// The node that won.
+    /// Returns the winner.
     pub fn coordinator(&self) -> NodeId {
         self.result.coordinator.node
     }
 }
 
-/// How a node became unreachable for the other nodes and for users.
+/// How a node became unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
-    /// The demo or an operator killed the node, or made it simulate a failure.
+    /// The demo or an operator killed the node or injected a simulated failure.
     Failed,
-    /// All links between the node and the others were cut.
+    /// The node was partitioned from all its peers.
     CutOff,
-    /// The node stopped answering, and no event tells why. It may have been killed from outside.
+    /// The node stopped responding without an explanatory event, e.g. because it was killed externally.
     Silent,
 }
 
 impl Loss {
-    /// The verb for a sentence about the node, as in "node 1 failed".
+    /// Returns the verb phrase for a sentence such as "node 1 failed".
     pub const fn verb(self) -> &'static str {
         match self {
             Loss::Failed => "failed",
@@ -57,63 +57,62 @@ impl Loss {
     }
 }
 
-/// One failure of one node. Times are seconds since the load began.
+/// One failure of one node. Times are seconds since the load started.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Failure {
     /// The node that failed.
     pub node: NodeId,
-    /// How it became unreachable.
+    /// The kind of failure.
     pub loss: Loss,
-    /// Whether it was the coordinator when it failed.
+    /// Whether the node was the coordinator when it failed.
     pub was_coordinator: bool,
-    /// Why it failed, in the node's words. They name the length that was asked for, but the failure may have been ended earlier.
+    /// The reason reported by the node. It includes the requested duration, although the failure may have ended sooner.
     pub why: String,
     pub from_s: f64,
-    /// End of the failure, when the node began to recover. `None` if the run ended first.
+    /// When the node started recovering. `None` if the run ended first.
     pub until_s: Option<f64>,
-    /// When the node was Active again.
+    /// When the node became Active again.
     pub active_again_s: Option<f64>,
-    /// The cluster window. `None` if the load was over when the node failed.
+    /// The cluster window. `None` if the node failed after the load ended.
     pub cluster_window_ms: Option<f64>,
-    /// Requests that the failure touched.
+    /// Number of affected requests.
     pub touched: u64,
-    /// Touched requests that got no right answer in the end.
+    /// Number of affected requests that ultimately failed.
     pub touched_and_failed: u64,
-    /// The longest wait. `None` if no touched request was answered.
+    /// The longest wait. `None` if no affected request succeeded.
     pub longest_wait_ms: Option<f64>,
-    /// How the node caught up when it came back.
+    /// How the node caught up.
     pub recovery: Option<Recovery>,
 }
 
 /// How a node caught up after a failure.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Recovery {
-    /// The node that answered its `StateSync`.
+    /// The node that served the `StateSync`.
     pub from: Option<NodeId>,
-    /// Log entries that the node had missed.
+    /// Number of log entries the node had missed.
     pub entries: u64,
     /// Time from the end of the failure until the node was Active.
     pub took_ms: u64,
 }
 
-/// Seconds from the begin of the load to a wall time. Negative before the load.
+/// Converts a wall-clock time to seconds since the load started. Negative before the load.
 pub fn seconds_since(start_unix_ms: u64, at_unix_ms: u64) -> f64 {
     (at_unix_ms as f64 - start_unix_ms as f64) / 1000.0
 }
 
-/// A time during which a node did not answer the demo's observer.
+/// A period during which a node did not respond to the observer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
-    /// The silent node.
     pub node: NodeId,
-    /// Its last answer before the silence, in milliseconds since 1970.
+    /// Time of the last response before the period, in Unix milliseconds.
     pub from_unix_ms: u64,
-    /// Its first answer after the silence. `None` if there was none.
+    /// Time of the first response after the period, if any.
     pub until_unix_ms: Option<u64>,
 }
 
-/// The elections of a run, oldest first. Of those before the load only the last one is kept: its winner is the coordinator at the
-/// beginning.
+/// Returns the run's elections, oldest first. Of those before the load, only the last is kept, since it determined the
+/// initial coordinator.
 pub fn elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> {
     let mut elections: Vec<Election> = events
         .iter()
@@ -131,7 +130,8 @@ pub fn elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> {
     elections.split_off(before.saturating_sub(1))
 }
 
-/// The failures of a run, oldest first. The nodes' events tell most of them, and the observer's silences the others.
+/// Returns the run's failures, oldest first. Most come from node events; the rest are inferred from unresponsive
+/// periods.
 pub fn failures(events: &[Event], silences: &[Silence], records: &[Record], start_unix_ms: u64) -> Vec<Failure> {
     let mut sorted: Vec<&Event> = events.iter().collect();
     sorted.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
@@ -155,7 +155,7 @@ pub fn failures(events: &[Event], silences: &[Silence], records: &[Record], star
     absences.into_iter().map(|absence| measure(absence, &sorted, &load, records, start_unix_ms)).collect()
 }
 
-/// A time during which a node was away, in milliseconds since 1970.
+/// A period during which a node was unavailable. Times are Unix milliseconds.
 struct Absence {
     node: NodeId,
     loss: Loss,
@@ -166,10 +166,11 @@ struct Absence {
     recovery: Option<Recovery>,
 }
 
-/// The failure that `begin` starts, as the failed node's own events tell it. `None` if `begin` starts no failure.
+/// Reconstructs the outage that starts at `begin` from the failed node's events. Returns `None` if `begin` is not a
+/// failure.
 fn reported_failure(begin: &Event, sorted: &[&Event]) -> Option<Absence> {
     let EventKind::StateChanged { to: NodeState::Failed, why, .. } = &begin.what else { return None };
-    // Order events by time first: a node that was killed numbers its events from the start again.
+    // Order by time first: sequence numbers restart after a node is killed.
     let order = |event: &Event| (event.at_unix_ms, event.seq);
     let later = || sorted.iter().filter(|event| event.node == begin.node && order(event) > order(begin));
     let fails = |event: &Event| matches!(event.what, EventKind::StateChanged { to: NodeState::Failed, .. });
@@ -182,7 +183,7 @@ fn reported_failure(begin: &Event, sorted: &[&Event]) -> Option<Absence> {
         EventKind::Recovered { from, entries, took_ms } => Some(Recovery { from, entries, took_ms }),
         _ => None,
     });
-    // If the node fails again before it was Active, this failure ends and another one begins.
+    // Failing again before becoming Active ends this outage and starts a new one.
     let next = later().find(|event| fails(event)).map(|event| event.at_unix_ms);
     let active_again = change_to(NodeState::Active).or(next);
     Some(Absence {
@@ -190,7 +191,7 @@ fn reported_failure(begin: &Event, sorted: &[&Event]) -> Option<Absence> {
         loss: Loss::Failed,
         why: why.clone(),
         from: begin.at_unix_ms,
-        // A node that was killed is Recovering from the start of its new process. No event reports this, so take the time when it was
+        // A killed node restarts in the Recovering state without emitting an event, so fall back to when it became
         // Active.
         until: change_to(NodeState::Recovering).or(active_again),
         active_again,
@@ -198,14 +199,14 @@ fn reported_failure(begin: &Event, sorted: &[&Event]) -> Option<Absence> {
     })
 }
 
-/// The failures of nodes whose links to all others were cut. Such a failure ends when the first link is mended.
+/// Returns the outages of nodes partitioned from all peers. Such an outage ends when the first link is restored.
 fn isolations(sorted: &[&Event]) -> Vec<Absence> {
     let nodes: BTreeSet<NodeId> = sorted.iter().map(|event| event.node).collect();
     let mut absences: Vec<Absence> = Vec::new();
     for event in sorted {
         let cut = match &event.what {
             EventKind::LinkFaults { faults } => faults.iter().filter(|fault| fault.is_cut()).count(),
-            // A new process starts with whole links, and reports no event about them.
+            // A restarted process has no link faults and emits no event for that.
             EventKind::StateChanged { to: NodeState::Active, .. } => 0,
             _ => continue,
         };
@@ -230,7 +231,7 @@ fn isolations(sorted: &[&Event]) -> Vec<Absence> {
     absences
 }
 
-/// The failure of a node that stopped answering without an event that explains it.
+/// Builds the outage of a node that stopped responding without an explanatory event.
 fn silent_failure(silence: Silence, sorted: &[&Event]) -> Absence {
     let becomes_active = |event: &&&Event| {
         let is_it = event.node == silence.node && event.at_unix_ms >= silence.from_unix_ms;
@@ -248,7 +249,7 @@ fn silent_failure(silence: Silence, sorted: &[&Event]) -> Absence {
     }
 }
 
-/// Adds what the failure cost to the absence of the node.
+/// Computes the impact of an outage on requests.
 fn measure(absence: Absence, sorted: &[&Event], load: &AnswerTimes, records: &[Record], start_unix_ms: u64) -> Failure {
     let seconds = |at: u64| seconds_since(start_unix_ms, at);
     let Absence { node, loss, why, from, until, active_again, recovery } = absence;
@@ -271,7 +272,8 @@ fn measure(absence: Absence, sorted: &[&Event], load: &AnswerTimes, records: &[R
     failure
 }
 
-/// The coordinator at a given time: the one with the highest term in all events until then, including those of the failed node.
+/// Returns the coordinator with the highest term in all events up to the given time, including the failed node's
+/// events.
 fn coordinator_at(sorted: &[&Event], at_unix_ms: u64) -> Option<NodeId> {
     sorted
         .iter()
@@ -285,16 +287,15 @@ fn coordinator_at(sorted: &[&Event], at_unix_ms: u64) -> Option<NodeId> {
         .map(|leadership| leadership.node)
 }
 
-/// When requests were answered, in seconds since the load began.
+/// Completion times of successful requests, in seconds since the load started.
 pub struct AnswerTimes {
-    /// The time of each right answer, in ascending order.
+    /// Sorted in ascending order.
     at: Vec<f64>,
-    /// When the last request was answered or given up.
+    /// When the last request succeeded or failed.
     pub end: f64,
 }
 
 impl AnswerTimes {
-    /// Collects the times from the records of all requests.
     pub fn of(records: &[Record]) -> AnswerTimes {
         let answered = records.iter().filter(|record| record.answered_by().is_some());
         let mut at: Vec<f64> = answered.map(|record| record.finished.as_secs_f64()).collect();
@@ -303,8 +304,8 @@ impl AnswerTimes {
         AnswerTimes { at, end }
     }
 
-    /// The longest time without an answer from `from_s` to `until_s`, or to the end of the load if that is earlier. `None` if the load was
-    /// over before `from_s`.
+    /// Returns the longest gap between responses from `from_s` to `until_s` or the end of the load, whichever is
+    /// earlier. Returns `None` if the load ended before `from_s`.
     pub fn longest_gap_ms(&self, from_s: f64, until_s: f64) -> Option<f64> {
         let until_s = until_s.min(self.end);
         if from_s >= until_s {
@@ -363,11 +364,11 @@ mod tests {
 
     #[test]
     fn a_failure_has_a_span_a_window_touched_requests_and_a_recovery() {
-        // Answers come every 100 ms until the failure at 2.0 s, none until 2.35 s, then every 100 ms to the end at 5 s.
+        // Responses arrive every 100 ms until the failure at 2.0 s, pause until 2.35 s, then resume until 5 s.
         let mut records: Vec<Record> =
             (0..20).map(|turn| fixture::answered(turn, 1, turn * 100, turn * 100 + 50)).collect();
         records.extend((0..27).map(|turn| fixture::answered(20 + turn, 2, 2300 + turn * 100, 2350 + turn * 100)));
-        // Two requests were at node 1 when it failed. Node 3 answered one of them at 3.2 s; the other was given up.
+        // Two requests were in flight on node 1 when it failed. One succeeded on node 3 at 3.2 s; the other timed out.
         let mut saved = fixture::answered(90, 3, 1900, 3200);
         saved.attempts.insert(0, fixture::attempt(Some(1), PlacedBy::Coordinator, Some("timeout")));
         records.push(saved);
@@ -429,7 +430,7 @@ mod tests {
         assert!(close(gap(&[1.0, 9.0], 9.0, 4.0), 2000.0));
         assert!(close(gap(&[1.0, 2.5, 3.0, 9.0], 9.0, 4.0), 1000.0));
         assert_eq!(gap(&[1.0], 1.0, 4.0), None);
-        // For 30 s after the last answer requests were still sent and given up.
+        // Requests kept failing for 30 s after the last successful response.
         assert!(close(gap(&[1.0, 2.1], 32.1, f64::INFINITY), 30_000.0));
     }
 

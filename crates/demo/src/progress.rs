@@ -1,27 +1,27 @@
-//! What the user sees while the run goes on: a progress bar on a terminal, otherwise lines. Both go to standard error, because they are not
-//! results.
+//! Progress output during a run: a progress bar on a terminal, plain lines otherwise. Both go to stderr, leaving stdout
+//! for results.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Whether to draw a progress bar. Without a terminal there is none in any case.
+/// Whether to draw the progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bar {
-    /// Draw it if there is a terminal.
+    /// Draw it if stderr is a terminal.
     Shown,
     /// Never draw it.
     Hidden,
 }
 
-/// The progress bar and the lines above it.
+/// The progress bar and the status lines above it.
 #[derive(Clone, Debug)]
 pub struct Progress {
     bar: ProgressBar,
 }
 
 impl Progress {
-    /// Makes a bar for `total` requests.
+    /// Creates a progress bar for `total` requests.
     pub fn new(total: u64, wanted: Bar) -> Progress {
         let target = match wanted {
             Bar::Shown => ProgressDrawTarget::stderr(),
@@ -38,7 +38,7 @@ impl Progress {
         self.bar.suspend(|| eprintln!("{}", text.trim_end()));
     }
 
-    /// Moves the bar to `done` requests and shows `message` beside it.
+    /// Sets the bar's position to `done` and shows `message` next to it.
     pub fn show(&self, done: u64, message: String) {
         self.bar.set_position(done);
         self.bar.set_message(message);
@@ -58,10 +58,10 @@ pub struct MovingRate {
 impl MovingRate {
     const WINDOW: Duration = Duration::from_secs(1);
 
-    /// Adds a sample, `done` requests at the time `at`, and returns the rate.
+    /// Records that `done` requests have completed by `at`, and returns the current rate.
     pub fn look(&mut self, at: Duration, done: u64) -> f64 {
         self.samples.push_back((at, done));
-        // Keep one sample that is at least a window old, so that the samples cover the whole window.
+        // Keep one sample that is at least a window old, so that the samples span the full window.
         while self.samples.get(1).is_some_and(|(second, _)| at.saturating_sub(*second) >= Self::WINDOW) {
             self.samples.pop_front();
         }

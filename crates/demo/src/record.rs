@@ -1,4 +1,4 @@
-//! One record per request. Statistics, outages and the report are all computed from these records.
+//! Per-request records, from which the statistics, outages and report are computed.
 
 use std::time::Duration;
 
@@ -6,44 +6,44 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::Operation;
 use image_cloud_client::{Attempt, PlacedBy, RequestFailed};
 
-/// The result of one request. Times count from the start of the load.
+/// The result of one request. Times are relative to the start of the load.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
-    /// Number of the request in the run, from 0.
+    /// Zero-based index of the request in the run.
     pub index: u64,
-    /// The client actor that sent it, from 0.
+    /// Zero-based index of the sending client.
     pub client: u32,
-    /// The kind of the request. For a view it also says whether the view was granted or denied.
+    /// The request kind. For a view, it also indicates whether the view was granted.
     pub kind: Kind,
-    /// Position of the picture that was sent.
+    /// Index of the input image.
     pub picture: usize,
-    /// When the request was due: at the planned time in the open model, and when it was sent in the closed model.
+    /// The scheduled send time in the open-loop model; the actual send time in the closed-loop model.
     pub intended: Duration,
     pub sent: Duration,
     /// When the result arrived.
     pub finished: Duration,
-    /// Size of the picture that was sent.
+    /// Size of the input image.
     pub bytes_in: u64,
     /// Every attempt, in order.
     pub attempts: Vec<AttemptRecord>,
     pub outcome: Outcome,
 }
 
-/// The kind of a request. For a view, it includes the result.
+/// The kind of request. Views are split by result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Seal a picture.
+    /// A seal job.
     Seal,
-    /// Label a picture.
+    /// A label job.
     Label,
-    /// View a picture, and the key was released.
+    /// A granted view: the key was released.
     View,
-    /// View a picture, and the view was denied. With `--op share` that may be the right answer.
+    /// A denied view. With `--op share`, this may be the correct response.
     Refusal,
 }
 
 impl Kind {
-    /// The name in reports.
+    /// Returns the name used in reports.
     pub const fn name(self) -> &'static str {
         match self {
             Kind::Seal => "seal",
@@ -53,8 +53,7 @@ impl Kind {
         }
     }
 
-    /// Whether the request is a job: a picture travels to a node that was chosen for it, and comes back. Other requests go to the
-    /// coordinator.
+    /// Returns whether this is an image job, which is placed on a chosen node. Other requests go to the coordinator.
     pub const fn is_job(self) -> bool {
         matches!(self, Kind::Seal | Kind::Label)
     }
@@ -83,44 +82,44 @@ pub struct AttemptRecord {
 /// The final result of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Answered, and the answer was right, as far as it was checked.
+    /// Succeeded and passed verification, if it was verified.
     Answered {
-        /// The node that answered.
+        /// The node that responded.
         node: NodeId,
-        /// How long the node itself worked on the job.
+        /// Processing time on the node.
         job_time: Duration,
-        /// Size of the answer.
+        /// Response size.
         bytes_out: u64,
     },
-    /// Answered, but a check found the answer wrong.
+    /// Received a response that failed verification.
     Wrong {
-        /// The node that answered.
+        /// The node that responded.
         node: NodeId,
-        /// The fault that the check found.
+        /// The verification error.
         why: String,
     },
     Failed {
-        /// A short word under which failures are counted: `timeout`, `busy`, ...
+        /// Short code for grouping failures, e.g. `timeout` or `busy`.
         reason: String,
-        /// One line for people.
+        /// Human-readable description.
         detail: String,
     },
-    /// Never sent. This happens in the open model if the client had too many requests in flight until the deadline.
+    /// Dropped in the open-loop model because the client was at its in-flight limit until the deadline.
     NotSent,
 }
 
 impl Record {
-    /// Time from when the request was due to its result: how long a user would have waited.
+    /// Returns the time from the scheduled send to the result, as a user would experience it.
     pub fn latency(&self) -> Duration {
         self.finished.saturating_sub(self.intended)
     }
 
-    /// Time from the actual send to the result. In the open model it hides how long the request waited to be sent.
+    /// Returns the time from the actual send to the result, excluding any open-loop queueing delay.
     pub fn service_time(&self) -> Duration {
         self.finished.saturating_sub(self.sent)
     }
 
-    /// The node that gave a right answer.
+    /// Returns the node that responded, if the request succeeded.
     pub fn answered_by(&self) -> Option<NodeId> {
         match self.outcome {
             Outcome::Answered { node, .. } => Some(node),
@@ -128,7 +127,7 @@ impl Record {
         }
     }
 
-    /// The short word under which this failure is counted. `None` for a right answer.
+    /// Returns the failure code, or `None` if the request succeeded.
     pub fn failure(&self) -> Option<&str> {
         match &self.outcome {
             Outcome::Answered { .. } => None,
@@ -139,12 +138,12 @@ impl Record {
     }
 }
 
-/// A request that got no answer.
+/// A request that failed after all attempts.
 #[derive(Clone, Debug)]
 pub struct Refused {
-    /// A short word under which failures are counted.
+    /// Short code for grouping failures.
     pub reason: String,
-    /// One line for people.
+    /// Human-readable description.
     pub detail: String,
     pub attempts: Vec<Attempt>,
 }

@@ -1,4 +1,4 @@
-//! Checks that all nodes have the same data.
+//! Replica consistency check.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use image_cloud_base::protocol::kv::StateHash;
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
 
-/// How long the nodes may take until all have applied the same entries.
+/// Time allowed for all nodes to apply the same entries.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits until all nodes have applied the same entries, and compares the hashes of their data.
+/// Waits until all nodes have applied the same entries, then compares their state hashes.
 ///
 /// # Errors
-/// The hashes differ, or the nodes did not get to the same entry in time.
+/// Fails if the hashes differ or the nodes do not converge in time.
 pub async fn until_equal(cluster: &Cluster) -> Result<StateHash> {
     let deadline = now() + CATCH_UP_TIMEOUT;
     loop {

@@ -1,21 +1,21 @@
-//! Plans the run: the seed alone decides which client sends which operation and picture in each request. The request's id depends on the
-//! run, too.
+//! The request plan. The seed alone determines the client, operation and image of each request; request IDs also depend
+//! on the run ID.
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::{Label, SealForm};
 use image_cloud_client::Work;
 
-/// What the clients ask for.
+/// The operations that the clients request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkMix {
-    /// Lock pictures.
+    /// Encrypt images
     Seal,
-    /// Label pictures.
+    /// Label images
     Label,
-    /// Lock and label in turn.
+    /// Alternate between encrypting and labeling
     Mix,
-    /// Lock pictures for named readers, who race for their views.
+    /// Encrypt images for named recipients, who race for their views
     Share,
 }
 
@@ -23,40 +23,39 @@ pub enum WorkMix {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
-    /// Id of the run. It makes the request ids of two runs with the same seed differ, so that no node answers from its cache of the earlier
-    /// run.
+    /// Makes request IDs differ between runs with the same seed, so that no node serves a cached response from an
+    /// earlier run.
     pub run_id: String,
     pub clients: u32,
     pub requests_each: u32,
-    /// Which operations the requests ask for.
     pub mix: WorkMix,
-    /// Number of pictures. All of them can be sealed.
+    /// Number of input images, all of which can be sealed.
     pub pictures: usize,
-    /// Positions of the pictures that can be labelled, too.
+    /// Indices of the images that can also be labeled.
     pub labelled: Vec<usize>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Planned {
-    /// Number of the request in the run, from 0.
+    /// Zero-based index of the request in the run.
     pub index: u64,
-    /// The client that sends it, from 0.
+    /// Zero-based index of the sending client.
     pub client: u32,
     pub id: RequestId,
-    /// Position of the picture.
+    /// Index of the input image.
     pub picture: usize,
-    /// The operation to ask for. Every label is different, so that the check notices an answer that belongs to another request.
+    /// The operation. Each label is unique, so verification detects a response that belongs to another request.
     pub work: Work,
 }
 
 impl Plan {
-    /// Number of requests in the run.
+    /// Returns the number of requests in the run.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests_each)
     }
 
-    /// Returns the request with the number `turn` of `client`; both count from 0. Consecutive requests of the run belong to different
-    /// clients, so that in the open model all clients send at the same pace.
+    /// Returns request number `turn` of `client` (both zero-based). Consecutive requests belong to different clients,
+    /// so that all clients send at the same rate in the open-loop model.
     pub fn request(&self, client: u32, turn: u32) -> Planned {
         let index = u64::from(turn) * u64::from(self.clients) + u64::from(client);
         let mut hasher = blake3::Hasher::new();
@@ -68,11 +67,11 @@ impl Plan {
         let unique = hasher.finalize();
         let mut id = [0; 16];
         id.copy_from_slice(&unique.as_bytes()[..16]);
-        // Pick the picture by chance, so that no client and no node always gets the same one.
+        // Pick the image pseudorandomly so that no client or node always gets the same one.
         let number = u64::from_le_bytes(choice.as_bytes()[..8].try_into().expect("a slice of eight bytes has eight"));
         let one_of = |count: usize| (number % count.max(1) as u64) as usize;
         let labels = match self.mix {
-            // With `--op share` the clients follow `SharePlan`, and use only the id and the picture of this request.
+            // With `--op share`, the clients follow `SharePlan` and use only this request's ID and image.
             WorkMix::Seal | WorkMix::Share => false,
             WorkMix::Label => true,
             WorkMix::Mix => !index.is_multiple_of(2),

@@ -1,5 +1,5 @@
-//! Decides whether an answer is right: a label must read back as it was requested, and a seal must open to the original picture, bit for
-//! bit.
+//! Verifies job output: a label must read back as requested, and a sealed image must unseal to the exact original
+//! bytes.
 
 use image_cloud_client::Work;
 use image_cloud_image::{ClusterKey, Limits, read_label, unseal};
@@ -8,7 +8,7 @@ use crate::images::Picture;
 use crate::verifier::{Checker, same_bytes};
 
 pub struct ImageChecker {
-    /// The cluster's key, if it is known. Only seals need it.
+    /// The cluster key, if known. Required only for verifying sealed images.
     pub cluster_key: Option<ClusterKey>,
     pub limits: Limits,
 }

@@ -1,4 +1,4 @@
-//! Runs the steps of the demo in order: preparation, load, report, and random failures until Ctrl-C.
+//! The demo's entry point. Runs the phases in order: setup, load, report, and random failures until Ctrl-C.
 
 use std::process::ExitCode;
 
@@ -22,18 +22,18 @@ use crate::{compare, failure_impact, interrupt, keep_running, lesson, outages, r
 
 const THRESHOLD_MISSED: u8 = 99;
 
-/// The `main` function of the program `demo`.
+/// Entry point of the `demo` binary.
 pub fn main() -> ExitCode {
     let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     if words.get(1).is_some_and(|word| word == NODE_ARGUMENT) {
         return run_as_node(&words[2..]);
     }
     let arguments: Arguments = config::parse_arguments();
-    // Log only warnings and errors of the demo itself. The nodes log into the run directory.
+    // Log only the demo's warnings and errors. Nodes log to the run directory.
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn"))
         .format_timestamp_millis()
         .init();
-    // Keep the seed short, so that people can type it again.
+    // Keep the seed short so that it is easy to retype.
     let fresh_seed = (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000;
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -51,7 +51,7 @@ pub fn main() -> ExitCode {
     }
     let result = Options::resolve(arguments, fresh_seed)
         .map_err(|error| Refusal::Usage(error.to_string()).into())
-        // The client actors live on this thread. The requests that they send run on the runtime's threads.
+        // The client actors run on this thread; their requests run on the runtime's worker threads.
         .and_then(|options| actix::System::with_tokio_rt(runtime).block_on(run(options)));
     match result {
         Ok(code) => ExitCode::from(code),
@@ -74,12 +74,12 @@ async fn run(options: Options) -> Result<u8> {
     prepared.progress.end();
     let story = [vec!["The run has ended.".to_owned()], report.story.clone()].concat();
     prepared.answers.end(told_of(story, &prepared.directory));
-    // A person gets a short result on the screen. Programs and files get all tables.
+    // Show a short summary on a terminal and the full report when output is redirected.
     terminal::print(&match terminal::is_watched() {
         true => summary::last_screen(&report, all_back || cut_short_by.is_some(), terminal::colour()),
         false => text::body(&report),
     });
-    // Write the files only after the result is printed. If the disk is full, the user still has the result.
+    // Print before writing the files, so that the user still gets the results if the disk is full.
     run_directory::write(&prepared.directory, &report, &statistics, &records, &events)?;
     if prepared.options.arguments.out.is_none() {
         run_directory::update_latest_link(&report.run.id);
@@ -97,7 +97,7 @@ async fn run(options: Options) -> Result<u8> {
     Ok(exit_code(arguments, &report, all_back))
 }
 
-/// The report, and the data for its other files.
+/// The report and the raw data for the other output files.
 struct Results {
     report: Report,
     statistics: Statistics,
@@ -129,7 +129,7 @@ fn evaluate(prepared: &Prepared, loaded: LoadResult) -> Results {
         files: run_directory::FILES.iter().map(|name| directory.join(name).display().to_string()).collect(),
     };
     let report = Report::of(&statistics, around);
-    // Drop the events from an attached cluster's past. The demo's own cluster keeps its first election, which happens before the load.
+    // Drop an attached cluster's earlier events. For a local cluster, keep the first election, which precedes the load.
     if own.is_none() {
         events.retain(|event| event.at_unix_ms >= start_unix_ms);
     }
@@ -152,7 +152,7 @@ fn exit_code(arguments: &Arguments, report: &Report, all_back: bool) -> u8 {
     if !report.keeps_thresholds() {
         return THRESHOLD_MISSED;
     }
-    // A user who sets a limit for the success rate decides how many failures are acceptable. A wrong answer is never acceptable.
+    // A success rate threshold overrides the default of zero failures. Incorrect responses are never tolerated.
     let tolerates_failures = arguments.threshold.iter().any(|threshold| threshold.metric == Metric::SuccessRate);
     let is_complete = report.totals.failed == 0 || tolerates_failures;
     let rights_hold = report.rights.as_ref().is_none_or(RightsProof::hold);

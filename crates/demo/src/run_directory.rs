@@ -1,4 +1,4 @@
-//! The run directory: its name, its files, and the link `runs/latest`.
+//! The run directory: naming, report files and the `runs/latest` symlink.
 
 use std::fmt::Write;
 use std::fs;
@@ -11,14 +11,14 @@ use crate::record::Record;
 use crate::report::{Report, hdr, html, json, svg, text};
 use crate::statistics::Statistics;
 
-/// Parent of the run directories that the user does not choose.
+/// Default parent of run directories.
 const RUNS: &str = "runs";
 
-/// The files of every report, complete or partial, in the order in which the report lists them.
+/// The files written for every report, complete or partial, in the order the report lists them.
 pub const FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
-/// The id of a run: the time when it began (UTC), and four digits that distinguish runs of the same second.
+/// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
 pub fn run_id(unix_ms: u64, process: u32) -> String {
     let digest = blake3::hash(format!("{unix_ms} {process}").as_bytes()).to_hex();
     let (year, month, day) = civil_from_days(unix_ms / 86_400_000);
@@ -27,8 +27,8 @@ pub fn run_id(unix_ms: u64, process: u32) -> String {
     format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{}", &digest[..4])
 }
 
-/// Converts days since 1970 to a date of the Gregorian calendar, with an algorithm from Howard Hinnant's "chrono-compatible low-level date
-/// algorithms".
+/// Converts days since the Unix epoch to a Gregorian date, using the algorithm from Howard Hinnant's "chrono-compatible
+/// low-level date algorithms".
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
@@ -40,10 +40,10 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
     (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
-/// Makes the directory of a run: the one that the user named, or a new one under `runs/`.
+/// Creates the run directory: the one the user specified, or a new one under `runs/`.
 ///
 /// # Errors
-/// The directory cannot be made. The error names it, and the flag that chooses another.
+/// Fails if the directory cannot be created.
 pub fn create(chosen: Option<&Path>, run_id: &str) -> Result<PathBuf> {
     let directory = chosen.map_or_else(|| Path::new(RUNS).join(run_id), Path::to_path_buf);
     fs::create_dir_all(&directory).with_context(|| {
@@ -52,13 +52,13 @@ pub fn create(chosen: Option<&Path>, run_id: &str) -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// Points `runs/latest` at a run. Call this only after the report is written, so that failed runs, tours and lessons leave the link at the
-/// last report.
+/// Points `runs/latest` at a run. Call this only after writing the report, so that failed runs, tours and lessons do
+/// not move the link.
 pub fn update_latest_link(run_id: &str) {
     point_latest(Path::new(RUNS), run_id);
 }
 
-/// Replaces the link in one step, so that it exists at any time. On a file system without links there is only a warning.
+/// Replaces the symlink atomically. Only logs a warning on file systems without symlinks.
 fn point_latest(runs: &Path, run_id: &str) {
     let fresh = runs.join(format!(".latest-{run_id}"));
     let made = std::os::unix::fs::symlink(run_id, &fresh).and_then(|()| fs::rename(&fresh, runs.join("latest")));
@@ -68,10 +68,10 @@ fn point_latest(runs: &Path, run_id: &str) {
     }
 }
 
-/// Writes all files of the report.
+/// Writes all report files.
 ///
 /// # Errors
-/// A file cannot be written. The error names it.
+/// Fails if a file cannot be written.
 pub fn write(
     directory: &Path,
     report: &Report,
@@ -96,7 +96,7 @@ pub fn write(
     for (name, content) in FILES.iter().zip(contents) {
         let path = directory.join(name);
         if let Err(error) = fs::write(&path, content) {
-            // Remove the incomplete file, or it would look like a damaged run.
+            // Remove the partial file so that the run does not appear corrupt.
             let _ = fs::remove_file(&path);
             return Err(error).with_context(|| {
                 format!("cannot write {}: the result above is all that is left of the run", path.display())

@@ -1,4 +1,4 @@
-//! Prepares everything that the load needs: pictures, a run directory, nodes with a coordinator and, for `--op share`, users.
+//! Run setup: prepares the images, the run directory, a cluster with a coordinator and, for `--op share`, the users.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use crate::share::Share;
 use crate::share::plan::SharePlan;
 use crate::{dashboard, run_directory, terminal};
 
-/// Why there is no run. Each variant has an exit code of its own.
+/// An error that prevents a run from starting. Each variant has its own exit code.
 #[derive(Debug, Error)]
 pub enum Refusal {
-    /// The arguments ask for something that is impossible.
+    /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
-    /// There is no cluster to send requests to.
+    /// No cluster is available.
     #[error("{0}")]
     Unavailable(String),
 }
 
 impl Refusal {
-    /// The exit code, as `demo --help` lists it.
+    /// Returns the exit code documented in `demo --help`.
     pub const fn exit_code(&self) -> u8 {
         match self {
             Refusal::Usage(_) => 2,
@@ -44,38 +44,38 @@ impl Refusal {
     }
 }
 
-/// Everything that a run has before its load begins.
+/// The state of a run that is ready to start its load.
 pub struct Prepared {
     pub options: Options,
-    /// The settings of the run, for the report.
+    /// Run settings, for the report.
     pub run: Run,
     pub host: Host,
-    /// Directory for the files of the run.
+    /// Output directory.
     pub directory: PathBuf,
-    /// The pictures to send.
+    /// The images to send.
     pub pictures: Vec<Picture>,
-    /// Notes for the reader of the report.
+    /// Notes for the report.
     pub notes: Vec<String>,
-    /// The progress bar and the lines above it.
+    /// The progress bar and status lines.
     pub progress: Progress,
-    /// The client that sends requests to the nodes.
+    /// Client for sending requests.
     pub cluster: Cluster,
-    /// Observes the state of the nodes.
+    /// Tracks node states.
     pub observer: Arc<Observer>,
-    /// The users and their pictures, with `--op share`.
+    /// The users and their images, with `--op share`.
     pub share: Option<Arc<Share>>,
-    /// Counts the answers that users get, for the live page.
+    /// Response statistics for the live page.
     pub answers: Answers,
-    /// The live page, which is served until this value is dropped.
+    /// The live page, served until dropped.
     pub page: Option<LivePage>,
-    /// The demo's own nodes, which end when this value is dropped. `None` for an attached cluster.
+    /// The demo's local nodes, stopped on drop. `None` for an attached cluster.
     pub own: Option<SharedCluster>,
 }
 
-/// Prepares a run. If the caller drops the future, everything that was started ends.
+/// Prepares a run. Dropping the future stops everything it has started.
 ///
 /// # Errors
-/// A [`Refusal`], or an error of the system.
+/// Returns a [`Refusal`] or a system error.
 pub async fn prepare(options: Options) -> Result<Prepared> {
     let arguments = &options.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
@@ -145,11 +145,11 @@ pub async fn prepare(options: Options) -> Result<Prepared> {
     Ok(prepared)
 }
 
-/// Loads the pictures of the user's directory, or makes some. Returns a note if files were skipped because they are not pictures.
+/// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
 async fn load_or_make_pictures(options: &Options) -> Result<(Vec<Picture>, Vec<String>)> {
     let (images, seed) = (options.arguments.images.clone(), options.seed);
     let mix = options.arguments.op;
-    // Making the eight pictures takes a second of computation, so use a thread that may block.
+    // Generating the eight images takes about a second of CPU time, so use a blocking thread.
     let task = tokio::task::spawn_blocking(move || match images {
         Some(path) => {
             let own = images::load(&path, matches!(mix, WorkMix::Label | WorkMix::Mix))?;
@@ -168,7 +168,8 @@ async fn load_or_make_pictures(options: &Options) -> Result<(Vec<Picture>, Vec<S
     Ok((pictures, vec![note]))
 }
 
-/// Asks the attached cluster for its other nodes and adds them to the settings. The user needs to name only one node.
+/// Discovers the attached cluster's other nodes and adds them to the settings, so that the user needs to specify only
+/// one.
 async fn add_other_nodes(mut settings: ClientSettings) -> Result<ClientSettings> {
     let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
     for report in cluster.status().await.into_iter().filter(|report| report.result.is_ok()) {
@@ -206,14 +207,15 @@ fn name_of(value: &impl clap::ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-/// Waits until every node is Active and one is confirmed as coordinator. In an attached cluster one Active node is enough.
+/// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough.
 async fn wait_until_ready(prepared: &mut Prepared) -> Result<()> {
     let Prepared { run, directory, progress, observer, own, .. } = prepared;
     let began = unix_millis();
     progress.say(&format!("waiting for {} and their election", text::plural(run.nodes as u64, "node")));
     let expected = if own.is_some() { run.nodes } else { 1 };
     let settled = observer.until_settled(expected, |events| {
-        // Skip events that are older than this run. The load has no start time yet: with `u64::MAX`, `narrate` prints "before the load".
+        // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `narrate` print
+        // "before the load".
         let new = events.iter().filter(|event| event.at_unix_ms >= began);
         new.filter_map(|event| narrate(event, u64::MAX)).for_each(|text| progress.say(&text));
         own.as_ref().map_or(Ok(()), |own| own.lock().check())

@@ -1,8 +1,9 @@
-//! Computes figures from records: **pure**. Latencies are kept in an hdrhistogram, in microseconds with three significant digits.
+//! Pure aggregation of request records into statistics. Latencies are recorded in an HdrHistogram, in microseconds with
+//! three significant digits.
 //!
-//! A percentile is the value at the nearest rank ⌈p·n⌉, so the P95 of 100 samples is the 95th. It is the upper edge of this value's bucket,
-//! less than 0.1 % above the true value. Minimum, mean and maximum are exact. Percentiles are never averaged: to get one for several
-//! groups, merge their samples first.
+//! Percentiles use the nearest rank ⌈p·n⌉, so the p95 of 100 samples is the 95th. The reported value is the upper bound
+//! of that sample's bucket, less than 0.1% above the true value. The minimum, mean and maximum are exact. Percentiles
+//! are never averaged: to combine groups, merge their samples first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use serde::Serialize;
 
 use crate::record::{Outcome, Record};
 
-/// The largest latency in the histogram. Longer ones are counted as this, but the maximum is still exact.
+/// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
 const LONGEST_MICROS: u64 = 3_600_000_000;
 
-/// A set of latencies, with their percentiles.
+/// A latency histogram with an exact minimum, mean and maximum.
 #[derive(Clone, Debug)]
 pub struct Distribution {
     histogram: Histogram<u64>,
@@ -47,24 +48,24 @@ impl Distribution {
         self.histogram.len()
     }
 
-    /// The histogram itself, for the HdrHistogram files.
+    /// The underlying histogram, for export to HdrHistogram files.
     pub fn histogram(&self) -> &Histogram<u64> {
         &self.histogram
     }
 
-    /// The latency in microseconds that `per_100_000` of 100,000 samples do not exceed. `None` without samples.
+    /// Returns the latency in microseconds at quantile `per_100_000` / 100,000, or `None` if there are no samples.
     pub fn percentile_micros(&self, per_100_000: u64) -> Option<u64> {
         let count = self.count();
         if count == 0 {
             return None;
         }
         let rank = (u128::from(count) * u128::from(per_100_000)).div_ceil(100_000).max(1);
-        // Ask for the middle of the rank, so that rounding cannot slip to the next one.
+        // Query the midpoint of the rank so that floating-point rounding cannot select the next one.
         let quantile = (rank as f64 - 0.5) / count as f64;
         Some(self.histogram.value_at_quantile(quantile).clamp(self.min_micros, self.max_micros))
     }
 
-    /// The usual figures. `None` without samples.
+    /// Returns the summary statistics, or `None` if there are no samples.
     pub fn summary(&self) -> Option<LatencyMs> {
         let count = self.count();
         let percentile = |per_100_000| self.percentile_micros(per_100_000).map(millis);
@@ -85,14 +86,14 @@ fn millis(micros: u64) -> f64 {
     micros as f64 / 1000.0
 }
 
-/// The figures in the report's block `metrics`. Programs may rely on them: their names and meanings never change.
+/// The report's `metrics` block. Field names and meanings are stable, so scripts can rely on them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Metrics {
-    /// Right answers divided by all requests of the run, from 0 to 1.
+    /// Fraction of all requests that got a correct response, from 0 to 1.
     pub success_rate: f64,
-    /// Right answers per second, from the first send to the last result.
+    /// Correct responses per second, measured from the first send to the last result.
     pub requests_per_sec: f64,
-    /// Latency of the right answers. `None` if there are none.
+    /// Latency of successful requests, or `None` if there were none.
     pub latency_ms: Option<LatencyMs>,
 }
 
@@ -109,12 +110,11 @@ pub struct LatencyMs {
     pub max: f64,
 }
 
-/// Figures of latencies, with the number of samples behind them.
+/// Latency statistics and their sample count.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Latencies {
-    /// Number of samples.
     pub count: u64,
-    /// The figures. `None` without samples.
+    /// `None` if there are no samples.
     pub latency_ms: Option<LatencyMs>,
 }
 
@@ -124,80 +124,77 @@ impl From<&Distribution> for Latencies {
     }
 }
 
-/// How often the coordinator chose the node for a job, and how often a client did.
+/// Counts of job placement decisions, by decision maker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Decisions {
-    /// All choices.
     pub total: u64,
-    /// Choices of the coordinator.
+    /// Placements made by the coordinator.
     pub by_coordinator: u64,
-    /// Choices of clients. A client takes the node with the lowest load if no coordinator answers in time.
+    /// Placements made by clients, which fall back to the least-loaded node if no coordinator responds in time.
     pub by_clients: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Second {
-    /// Start of this second, in seconds since the load began.
+    /// Start of this one-second bucket, in seconds since the load started.
     pub t: u64,
     pub completed: u64,
     pub failed: u64,
-    /// Number of right answers by node.
+    /// Successful requests per node.
     pub by_node: BTreeMap<NodeId, u64>,
-    /// Median latency of this second's right answers, in milliseconds.
+    /// Median latency of the successful requests in this bucket, in milliseconds.
     pub p50: Option<f64>,
-    /// 99th percentile of these latencies, in milliseconds.
+    /// p99 latency, in milliseconds.
     pub p99: Option<f64>,
-    /// Longest of these latencies, in milliseconds.
+    /// Maximum latency, in milliseconds.
     pub max: Option<f64>,
 }
 
-/// Everything that is computed from the records.
+/// Statistics aggregated from a run's request records.
 #[derive(Clone, Debug, Default)]
 pub struct Statistics {
-    /// Number of requests that have a record.
+    /// Number of recorded requests.
     pub requests: u64,
-    /// Number of right answers.
+    /// Number of correct responses.
     pub successful: u64,
-    /// Number of answers that a check found wrong.
+    /// Number of responses that failed verification.
     pub wrong: u64,
     /// Number of requests that were never sent.
     pub not_sent: u64,
-    /// Time from the moment when the first request was due to the last result.
+    /// Time from the first request's scheduled send to the last result.
     pub duration: Duration,
-    /// Latency of the right answers, counted from when the request was due.
+    /// Latency of successful requests, measured from the scheduled send time.
     pub all: Distribution,
-    /// Time from the actual send to the right answer. In the closed model it equals `all`.
+    /// Service time of successful requests, measured from the actual send time. Equals `all` in a closed loop.
     pub service: Distribution,
-    /// Time until failure, for the failed requests.
+    /// Time to failure for failed requests.
     pub failed: Distribution,
-    /// Latency of the right answers by operation.
+    /// Latency of successful requests, per operation.
     pub by_operation: BTreeMap<&'static str, Distribution>,
-    /// Latency of the right answers by node.
+    /// Latency of successful requests, per node.
     pub by_node: BTreeMap<NodeId, Distribution>,
     /// Number of failed requests by reason.
     pub failures: BTreeMap<String, u64>,
-    /// The first failures, described for people.
+    /// Human-readable descriptions of the first few failures.
     pub failure_examples: Vec<String>,
     pub decisions: Decisions,
-    /// Number of attempts of all requests.
+    /// Total attempts across all requests.
     pub attempts: u64,
     /// Number of failed attempts by reason.
     pub retries: BTreeMap<String, u64>,
-    /// Bytes of the pictures in the answered requests.
+    /// Image bytes sent in successful requests.
     pub bytes_in: u64,
-    /// Bytes of the right answers.
+    /// Bytes received in correct responses.
     pub bytes_out: u64,
-    /// For each picture, the number of right answers and their bytes.
+    /// Successful request count and response bytes, per image.
     pub by_picture: BTreeMap<usize, (u64, u64)>,
-    /// Figures of each second.
+    /// Per-second timeline.
     pub seconds: Vec<Second>,
 }
 
 impl Statistics {
-    /// How many failures are described in words.
     const EXAMPLES: usize = 5;
 
-    /// Computes all figures.
     pub fn of(records: &[Record]) -> Statistics {
         let mut statistics = Statistics::default();
         for record in records {
@@ -254,7 +251,7 @@ impl Statistics {
         }
     }
 
-    /// The figures for the report's block `metrics`.
+    /// Returns the report's `metrics` block.
     pub fn metrics(&self) -> Metrics {
         let seconds = self.duration.as_secs_f64();
         Metrics {
@@ -264,7 +261,8 @@ impl Statistics {
         }
     }
 
-    /// How evenly the nodes shared the answers, by Jain's fairness index: 1 if all n nodes gave equally many, 1/n if one node gave all.
+    /// Returns Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node
+    /// served them all.
     pub fn balance(&self, nodes: usize) -> Option<f64> {
         let counts: Vec<f64> = self.by_node.values().map(|latencies| latencies.count() as f64).collect();
         let squares: f64 = counts.iter().map(|count| count * count).sum();

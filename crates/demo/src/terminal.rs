@@ -1,30 +1,30 @@
-//! Writes results to standard output, in colour if it is a terminal.
+//! Writes results to stdout, with color if stdout is a terminal.
 
 use std::io::{IsTerminal, Write};
 
 use image_cloud_base::terminal::terminal_width;
 
-/// Whether to write escape sequences for colours.
+/// Whether to emit ANSI color escape sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Colour {
-    /// Yes, for a terminal.
+    /// Colored output, for terminals.
     On,
-    /// No, for files and pipes.
+    /// Plain output, for files and pipes.
     Off,
 }
 
-/// The reason for highlighting a word.
+/// A text highlight style.
 #[derive(Clone, Copy)]
 pub enum Style {
-    /// A heading, or something important.
+    /// A heading or emphasis.
     Bold,
-    /// A good result.
+    /// Success.
     Good,
-    /// A bad result.
+    /// Failure.
     Bad,
 }
 
-/// Highlights a text, if colours are on.
+/// Applies `style` to `text` if color is enabled.
 pub fn paint(text: &str, style: Style, colour: Colour) -> String {
     if colour == Colour::Off {
         return text.to_owned();
@@ -37,23 +37,23 @@ pub fn paint(text: &str, style: Style, colour: Colour) -> String {
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
 
-/// Whether standard output is a terminal, so that a person probably reads it.
+/// Returns `true` if stdout is a terminal.
 pub fn is_watched() -> bool {
     std::io::stdout().is_terminal()
 }
 
-/// The width of the terminal. Without a terminal, lines may have any length.
+/// Returns the terminal width, or `usize::MAX` if there is no terminal.
 pub fn columns() -> usize {
     terminal_width().map_or(usize::MAX, usize::from)
 }
 
-/// Colours are on for a terminal, unless the user has set `NO_COLOR`.
+/// Enables color if stdout is a terminal, unless `NO_COLOR` is set.
 pub fn colour() -> Colour {
     let is_wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     if is_watched() && is_wanted { Colour::On } else { Colour::Off }
 }
 
-/// Prints and flushes a text. A closed output is no error for the run, but the function returns `false`.
+/// Writes `text` to stdout and flushes. Returns `false` if stdout is closed, which does not fail the run.
 pub fn print(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_ok()

@@ -1,4 +1,5 @@
-//! `--threshold 'p95<250ms'`: a metric, a comparison and a limit. If a run misses a threshold, the program exits with code 99.
+//! Pass/fail thresholds such as `--threshold 'p95<250ms'`: a metric, a comparison and a limit. If a threshold fails,
+//! the demo exits with code 99.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,12 +8,12 @@ use image_cloud_base::units::parse::duration;
 
 use crate::statistics::Metrics;
 
-/// The metric that a threshold limits: one of the fields of the report's block `metrics`.
+/// The metric that a threshold applies to: a field of the report's `metrics` block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
-    /// Right answers divided by all requests, from 0 to 1.
+    /// Fraction of all requests that got a correct response, from 0 to 1.
     SuccessRate,
-    /// Right answers per second.
+    /// Correct responses per second.
     RequestsPerSecond,
     Latency(LatencyFigure),
 }
@@ -30,7 +31,7 @@ pub enum LatencyFigure {
     Max,
 }
 
-/// How the value is compared with the limit.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
     Less,
@@ -41,16 +42,16 @@ pub enum Comparison {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
-    /// The threshold as the user typed it.
+    /// The expression as entered by the user.
     pub expression: String,
     pub metric: Metric,
     pub comparison: Comparison,
-    /// The limit: a share from 0 to 1, a rate per second, or milliseconds.
+    /// A ratio from 0 to 1, a per-second rate or milliseconds, depending on the metric.
     pub limit: f64,
 }
 
 impl Threshold {
-    /// The value that the run reached. `None` if nothing was measured.
+    /// Returns the measured value, or `None` if there are no samples.
     pub fn value(&self, metrics: &Metrics) -> Option<f64> {
         match self.metric {
             Metric::SuccessRate => Some(metrics.success_rate),
@@ -68,7 +69,7 @@ impl Threshold {
         }
     }
 
-    /// Whether the run kept the threshold. A limit on a latency without samples counts as missed.
+    /// Returns `true` if the run met the threshold. A latency threshold fails if there are no samples.
     pub fn is_kept(&self, metrics: &Metrics) -> bool {
         self.value(metrics).is_some_and(|value| match self.comparison {
             Comparison::Less => value < self.limit,

@@ -1,8 +1,8 @@
-//! Checks the answers in worker threads, after their latency was measured: reads labels back, opens seals, and compares the originals byte
-//! for byte.
+//! Response verification on worker threads, after latency has been measured: reads labels back, unseals images and
+//! compares them with the originals byte for byte.
 //!
-//! The queue of the workers has a limit in bytes. If an answer finds it full, its client waits before it sends the next request, and this
-//! wait is counted.
+//! The work queue is bounded in bytes. When it is full, backpressure delays the client's next request, and the delay is
+//! recorded.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -18,25 +18,26 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::images::Picture;
 
-/// Which answers are checked.
+/// Selects the responses to verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verify {
-    /// All of them.
+    /// Every response.
     All,
-    /// None of them.
+    /// No responses.
     None,
-    /// About this many, spread evenly over the run.
+    /// About this many responses, spread evenly over the run.
     Sample(u64),
 }
 
 impl Verify {
-    /// Whether to check the answer to the request with this number. `total` is the number of requests in the run.
+    /// Returns `true` if the response to request `index`, out of `total` requests, should be verified.
     pub fn includes(self, index: u64, total: u64) -> bool {
         match self {
             Verify::All => true,
             Verify::None => false,
             Verify::Sample(wanted) if wanted >= total => true,
-            // True where index * wanted / total steps up: exactly `wanted` times, evenly spread.
+            // True whenever `index * wanted / total` increments, which happens exactly `wanted` times at even
+            // intervals.
             Verify::Sample(wanted) => {
                 let steps = |number: u64| u128::from(number) * u128::from(wanted) / u128::from(total);
                 steps(index + 1) > steps(index)
@@ -70,55 +71,57 @@ impl std::fmt::Display for Verify {
     }
 }
 
-/// Memory for answers that wait for their check, in KiB. A larger answer waits until the queue is empty.
+/// Memory budget for queued responses, in KiB. A larger response waits until the queue is empty.
 const QUEUE_KIB: u32 = 256 * 1024;
-/// How many answers may wait for their check.
+/// Maximum number of queued responses.
 const QUEUE_LENGTH: usize = 256;
 
-/// Decides whether an answer is right.
+/// Verifies that responses are correct.
 pub trait Checker: Send + Sync + 'static {
-    /// # Errors
-    /// The answer is wrong. The error says why, in one line.
-    fn check(&self, work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String>;
-
-    /// Checks that a released key opens the sealed picture, and that the original comes out.
+    /// Verifies the response to one job.
     ///
     /// # Errors
-    /// The key does not open the picture, or another original comes out. The error says why, in one line.
+    /// Returns a one-line reason if the response is incorrect.
+    fn check(&self, work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String>;
+
+    /// Verifies that a released key unseals the image and yields the original.
+    ///
+    /// # Errors
+    /// Returns a one-line reason if unsealing fails or the result differs from the original.
     fn opens(&self, key: &DataKey, picture: &Picture, sealed: &[u8]) -> Result<(), String> {
         let opened = unseal_with(sealed, key, &Limits::default());
         same_bytes(&opened.map_err(|error| format!("the key does not open the picture: {error}"))?, &picture.bytes)
     }
 }
 
-/// An answer to check.
+/// A response awaiting verification.
 #[derive(Debug)]
 pub struct Check {
-    /// Number of the request.
+    /// Request index.
     pub index: u64,
-    /// The operation that was requested.
+    /// The requested operation.
     pub work: Work,
-    /// The picture that was sent.
+    /// The input image.
     pub picture: Picture,
     pub answer: Bytes,
-    /// The key that a reader got for the picture. If there is one, the check opens the picture with it.
+    /// The key released to a recipient, if any, which is then used to unseal the image.
     pub key: Option<DataKey>,
 }
 
-/// The results of the checks.
+/// Aggregated verification results.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// Number of answers that were checked.
+    /// Number of responses verified.
     pub checked: u64,
-    /// The wrong answers: the number of the request, and what was wrong.
+    /// Request index and reason for each incorrect response.
     pub wrong: Vec<(u64, String)>,
-    /// Time that the workers spent on checks.
+    /// Total worker time spent on verification.
     pub work: Duration,
 }
 
 type Queued = (Check, OwnedSemaphorePermit);
 
-/// Passes answers to the workers. All clones share one queue.
+/// A handle for submitting responses to the workers. Clones share one queue.
 #[derive(Clone, Debug)]
 pub struct Queue {
     sender: mpsc::Sender<Queued>,
@@ -130,10 +133,10 @@ pub struct Workers {
     threads: Vec<JoinHandle<Findings>>,
 }
 
-/// Starts `count` workers.
+/// Spawns `count` worker threads.
 ///
 /// # Errors
-/// The system cannot start a thread.
+/// Fails if a thread cannot be spawned.
 pub fn start(checker: Arc<dyn Checker>, count: usize) -> std::io::Result<(Queue, Workers)> {
     let (sender, receiver) = mpsc::channel::<Queued>(QUEUE_LENGTH);
     let receiver = Arc::new(Mutex::new(receiver));
@@ -151,11 +154,11 @@ pub fn start(checker: Arc<dyn Checker>, count: usize) -> std::io::Result<(Queue,
 fn check_all(checker: &dyn Checker, receiver: &Mutex<mpsc::Receiver<Queued>>) -> Findings {
     let mut findings = Findings::default();
     loop {
-        // Only one worker at a time waits at the queue. The others wait for the lock, which has the same effect.
+        // One worker blocks on the channel while the others block on the mutex, which is equivalent.
         let next = receiver.lock().blocking_recv();
         let Some((check, _memory)) = next else { return findings };
         let begin = now();
-        // An answer on which the check panics is a wrong answer. Catch the panic, or the worker's earlier findings would be lost.
+        // Treat a panic as an incorrect response. Left uncaught, it would discard this worker's earlier results.
         let run_check = || match &check.key {
             Some(key) => checker.opens(key, &check.picture, &check.answer),
             None => checker.check(&check.work, &check.picture, &check.answer),
@@ -171,12 +174,12 @@ fn check_all(checker: &dyn Checker, receiver: &Mutex<mpsc::Receiver<Queued>>) ->
 }
 
 impl Queue {
-    /// Passes an answer to the workers. Returns how long the caller had to wait because they were behind.
+    /// Queues a response for verification and returns the time spent blocked by backpressure.
     pub async fn submit(&self, check: Check) -> Duration {
         let begin = now();
         let size_kib = (check.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(QUEUE_KIB)) as u32;
         if let Ok(memory) = self.memory.clone().acquire_many_owned(size_kib).await {
-            // The workers end only when all queue handles are gone. This one exists, so the send cannot fail.
+            // The send cannot fail: workers exit only after all queue handles, including this one, are dropped.
             let _ = self.sender.send((check, memory)).await;
         }
         now().since(begin)
@@ -184,7 +187,7 @@ impl Queue {
 }
 
 impl Workers {
-    /// Waits until the queue is empty, and adds up the findings of all workers. It returns only after every [`Queue`] was dropped.
+    /// Waits for the queue to drain and merges the workers' results. Blocks until every [`Queue`] is dropped.
     pub fn finish(self) -> Findings {
         let mut all = Findings::default();
         for thread in self.threads {
@@ -194,7 +197,7 @@ impl Workers {
                     all.wrong.extend(findings.wrong);
                     all.work += findings.work;
                 }
-                // Panics of checks are caught, so this is a bug in the loop around them.
+                // Checker panics are caught, so this is a bug in the worker loop.
                 Err(_) => log::error!("a checking worker panicked; its findings are lost"),
             }
         }
@@ -203,10 +206,10 @@ impl Workers {
     }
 }
 
-/// Compares an opened original with the picture that was sent.
+/// Compares an unsealed image with the original.
 ///
 /// # Errors
-/// The two differ. The error names the first different byte.
+/// Reports the offset of the first differing byte.
 pub fn same_bytes(opened: &[u8], original: &[u8]) -> Result<(), String> {
     if opened == original {
         return Ok(());
@@ -225,7 +228,7 @@ mod tests {
 
     use super::*;
 
-    /// Accepts an answer if it is the picture itself.
+    /// Accepts a response that equals the input image.
     struct SameBytes;
 
     impl Checker for SameBytes {
@@ -254,7 +257,7 @@ mod tests {
         assert!(findings.wrong[1].1.contains("3 bytes instead of 12"), "{}", findings.wrong[1].1);
     }
 
-    /// Panics on one particular answer.
+    /// Panics on one specific response.
     struct PanickingChecker;
 
     impl Checker for PanickingChecker {

@@ -1,4 +1,5 @@
-//! Finds out whether data can be written while nodes fail: sets a key of the demo's own cluster again and again during the load.
+//! Measures write availability under node failures by repeatedly setting a key in the demo's own cluster during the
+//! load.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +11,16 @@ use image_cloud_client::api::fresh_id;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-/// Pause between two writes. At most ten a second cost the cluster next to nothing.
+/// Delay between writes. At up to ten writes per second, the overhead is negligible.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// One write. Times count from the start of the load.
+/// The result of one write. Times are relative to the start of the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Write {
     pub sent: Duration,
-    /// When the result arrived.
+    /// Completion time.
     pub finished: Duration,
-    /// Whether the write was acknowledged, so that a majority of the nodes has it on disk.
+    /// Whether the write was acknowledged, and is therefore durable on a majority of nodes.
     pub is_done: bool,
 }
 
@@ -30,7 +31,7 @@ pub struct Writer {
     task: JoinHandle<()>,
 }
 
-/// A write that has waited longer than this when the load ends counts as failed.
+/// A write that has been pending for longer than this when the load ends is recorded as failed.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Writer {
@@ -40,7 +41,7 @@ impl Writer {
         Writer { writes, load_began, task }
     }
 
-    /// Stops writing. Returns every write that had a result, and one that was still waiting if it counts as failed.
+    /// Stops the probe and returns all completed writes, plus the pending one if it has timed out.
     pub fn finish(self) -> Vec<Write> {
         self.task.abort();
         let finished = now().since(self.load_began);

@@ -1,9 +1,9 @@
-//! Buffers that are reused.
+//! A pool of reusable byte buffers.
 //!
-//! The system hands out large buffers as fresh pages, and filling 36 MB of fresh pages takes ten times as long as filling pages that were
-//! used before. So a caller that no longer needs a result returns its buffer with [`Scratch::give_back`].
+//! Large allocations come from fresh pages, and filling 36 MB of fresh pages takes ten times as long as filling reused
+//! ones. Callers should therefore return finished buffers with [`Scratch::give_back`].
 
-/// A bounded pool of byte buffers. Each worker has a pool of its own.
+/// A bounded pool of byte buffers. Each worker has its own pool.
 #[derive(Debug)]
 pub struct Scratch {
     buffers: Vec<Vec<u8>>,
@@ -11,22 +11,23 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// The most buffers that are kept.
+    /// Maximum number of pooled buffers.
     const MOST_BUFFERS: usize = 4;
 
-    /// A pool that keeps at most `most_bytes` bytes while it is idle.
+    /// Creates a pool that retains at most `most_bytes` bytes while idle.
     pub const fn new(most_bytes: usize) -> Self {
         Scratch { buffers: Vec::new(), most_bytes }
     }
 
-    /// Bytes that the pool holds at the moment.
+    /// Returns the total capacity of the pooled buffers.
     pub fn held_bytes(&self) -> usize {
         self.buffers.iter().map(Vec::capacity).sum()
     }
 
-    /// A buffer of exactly `length` bytes **with unspecified contents** (what an earlier job left in it).
+    /// Returns a buffer of exactly `length` bytes **with unspecified contents**, possibly left by an earlier job.
     pub(crate) fn take(&mut self, length: usize) -> Vec<u8> {
-        // A buffer that is far too large stays in the pool for a job that needs it, because the caller may keep the result for long.
+        // Skip greatly oversized buffers. The caller may hold the result for a long time, and a larger job may need
+        // them.
         let fits = |capacity: usize| capacity >= length && capacity / 4 <= length.max(64 << 10);
         let best = (0..self.buffers.len())
             .filter(|&index| fits(self.buffers[index].capacity()))
@@ -37,12 +38,12 @@ impl Scratch {
                 buffer.resize(length, 0);
                 buffer
             }
-            // The system zeroes these pages only when they are first touched.
+            // The OS zeroes these pages lazily, on first access.
             None => vec![0; length],
         }
     }
 
-    /// Keeps a buffer for the next job, or drops it if the pool is full.
+    /// Returns a buffer to the pool, or drops it if the pool is full.
     pub fn give_back(&mut self, buffer: Vec<u8>) {
         if self.buffers.len() == Self::MOST_BUFFERS {
             let smallest = (0..self.buffers.len()).min_by_key(|&index| self.buffers[index].capacity());
@@ -58,7 +59,7 @@ impl Scratch {
 }
 
 impl Default for Scratch {
-    /// A pool of at most 256 MiB.
+    /// Creates a pool of at most 256 MiB.
     fn default() -> Self {
         Scratch::new(256 << 20)
     }

@@ -1,4 +1,4 @@
-//! Decodes pictures into samples, with libraries. The documentation of [`crate`] has the rules.
+//! Decodes images into samples using third-party decoders. See the [`crate`] documentation for the conversion rules.
 
 use std::borrow::Cow;
 use std::io::Cursor;
@@ -20,24 +20,24 @@ use crate::limits::Limits;
 use crate::png::Chunks;
 use crate::probe::Probe;
 
-/// A picture as samples.
+/// A decoded image.
 #[derive(Debug)]
 pub(crate) struct Decoded {
-    /// The header of a PNG with these samples: size, colour type and depth, and how to interpret the colours.
+    /// The PNG header that describes the samples: dimensions, color type, bit depth and color space.
     pub info: Info<'static>,
-    /// Rows from the top, without gaps. Of samples of 16 bits the upper byte comes first.
+    /// Tightly packed rows, top to bottom. 16-bit samples are big-endian.
     pub samples: Vec<u8>,
-    /// Whether the picture was turned as its EXIF data says.
+    /// Whether an EXIF orientation was applied.
     pub turned: bool,
 }
 
 impl Decoded {
-    /// Samples of a pixel: 1 grey, 2 grey and alpha, 3 RGB, 4 RGB and alpha.
+    /// Returns the samples per pixel: 1 (gray), 2 (gray and alpha), 3 (RGB) or 4 (RGBA).
     pub fn channels(&self) -> usize {
         self.info.color_type.samples()
     }
 
-    /// The same picture with 8 bits a sample.
+    /// Reduces the image to 8 bits per sample.
     pub fn with_8_bits(mut self) -> Decoded {
         if self.info.bit_depth == BitDepth::Sixteen {
             let count = self.samples.len() / 2;
@@ -51,15 +51,15 @@ impl Decoded {
     }
 }
 
-/// The most memory that decoding, turning and writing a picture can take, in bytes. It is computed from the header alone.
+/// Returns an upper bound on the memory needed to decode, orient and encode an image, in bytes. Uses only the header.
 pub(crate) fn memory(probe: &Probe, file_bytes: usize) -> u64 {
     let pixels = u64::from(probe.width) * u64::from(probe.height);
-    // The samples, and a turned copy of them; later, the samples and the written picture, compressed and in its file.
+    // The samples and a rotated copy. Later, the samples, the compressed data and the output file.
     let ours = probe.decoded_bytes() * 3;
     let decoder = match probe.format {
-        // The decoder keeps at most two rows.
+        // The decoder buffers at most two rows.
         Format::Png => u64::from(probe.width) * 16,
-        // A progressive picture keeps its coefficients, 16 bits each.
+        // Progressive decoding buffers all coefficients, 16 bits each.
         Format::Jpeg if probe.interlaced => pixels * 2 * u64::from(probe.channels),
         Format::Jpeg => u64::from(probe.width) * 256,
         _ => pixels * 4 + 2 * file_bytes as u64,
@@ -67,17 +67,18 @@ pub(crate) fn memory(probe: &Probe, file_bytes: usize) -> u64 {
     ours + decoder + (1 << 20)
 }
 
-/// Decodes a picture that was probed.
+/// Decodes a probed image.
 ///
 /// # Errors
-/// [`ImageError::Damaged`], also if a decoder panics: some have done so on hostile files.
+/// Returns [`ImageError::Damaged`] for corrupt input. This includes decoder panics, which malicious files have
+/// triggered.
 pub(crate) fn decode(
     file: &[u8],
     probe: &Probe,
     limits: &Limits,
     scratch: &mut Scratch,
 ) -> Result<Decoded, ImageError> {
-    // `AssertUnwindSafe` is right here, because a panic has only one consequence: the pool lacks a buffer.
+    // `AssertUnwindSafe` is sound here: the only effect of a panic is that the pool loses a buffer.
     let decoded = catch_unwind(AssertUnwindSafe(|| match probe.format {
         Format::Png => decode_png(file, probe, scratch),
         Format::Jpeg => decode_jpeg(file, probe, limits, scratch),
@@ -88,12 +89,12 @@ pub(crate) fn decode(
 }
 
 pub(crate) fn damaged(format: Format, reason: &dyn std::fmt::Display) -> ImageError {
-    // A decoder's text may have several lines; an error has one.
+    // Decoder messages may span lines, but errors must be a single line.
     let reason = reason.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
     ImageError::Damaged { format, reason }
 }
 
-/// A PNG decoder that expands palettes and low depths, and turns transparency into an alpha channel.
+/// Creates a PNG decoder that expands palettes and low bit depths, and converts transparency to an alpha channel.
 pub(crate) fn png_decoder(file: &[u8]) -> png::Decoder<Cursor<&[u8]>> {
     let mut decoder = png::Decoder::new_with_limits(Cursor::new(file), png::Limits { bytes: 64 << 20 });
     decoder.set_transformations(Transformations::EXPAND);
@@ -110,7 +111,7 @@ fn decode_png(file: &[u8], probe: &Probe, scratch: &mut Scratch) -> Result<Decod
     let mut info = Info::with_size(probe.width, probe.height);
     (info.color_type, info.bit_depth, info.pixel_dims) = (color_type, bit_depth, header.pixel_dims);
     (info.source_gamma, info.source_chromaticities) = (header.gama_chunk, header.chrm_chunk);
-    // A PNG has either a colour profile or `sRGB`, and the profile says more.
+    // A PNG may have an ICC profile or `sRGB`, but not both. Prefer the more specific profile.
     info.srgb = header.srgb.filter(|_| icc_profile.is_none());
     info.icc_profile = icc_profile;
     info.coding_independent_code_points = header.coding_independent_code_points;
@@ -133,7 +134,7 @@ fn decode_jpeg(file: &[u8], probe: &Probe, limits: &Limits, scratch: &mut Scratc
     let (space, color_type) =
         if probe.channels == 1 { (ColorSpace::Luma, ColorType::Grayscale) } else { (ColorSpace::RGB, ColorType::Rgb) };
     let side = limits.side as usize;
-    // Without the strict mode the decoder leaves damaged parts grey, and reports no error.
+    // Without strict mode, the decoder silently fills corrupt regions with gray.
     let options = DecoderOptions::default().set_strict_mode(true).set_max_width(side).set_max_height(side);
     let options = options.jpeg_set_out_colorspace(space);
     let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
@@ -174,14 +175,15 @@ fn decode_webp(file: &[u8], probe: &Probe, limits: &Limits, scratch: &mut Scratc
     Ok(turn(Decoded { info, samples, turned: false }, orientation))
 }
 
-/// Keeps a colour profile only if it is for samples of this colour type. A CMYK profile does not fit RGB samples, for example.
+/// Keeps an ICC profile only if its color space matches the samples. For example, a CMYK profile is dropped for RGB
+/// samples.
 fn profile_for(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> Option<Cow<'static, [u8]>> {
     let space: &[u8] = if color_type.samples() < 3 { b"GRAY" } else { b"RGB " };
     profile.filter(|profile| profile.get(16..20) == Some(space)).map(|profile| Cow::Owned(profile.into_owned()))
 }
 
-/// Returns how a picture must be turned according to its EXIF data. Only a JPEG should have the six bytes `Exif\0\0` before these data, but
-/// some programs write them into other formats, too.
+/// Parses the orientation from EXIF data. The `Exif\0\0` prefix belongs only in JPEG files, but some programs also
+/// write it in other formats.
 fn orientation(exif: &[u8]) -> Orientation {
     let exif = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
     Orientation::from_exif_chunk(exif).unwrap_or(Orientation::NoTransforms)

@@ -1,4 +1,4 @@
-//! Two simple functions under common names: encrypting an image means sealing it, and decrypting it means opening the seal.
+//! Convenience wrappers that expose sealing and unsealing under the names encrypt and decrypt.
 
 use crate::buffer_pool::Scratch;
 use crate::error::ImageError;
@@ -7,18 +7,18 @@ use crate::limits::Limits;
 use crate::seal::{SealKeys, SealOptions, seal};
 use crate::unseal::{Unsealed, unseal};
 
-/// Seals a picture with the default options: no owner, compact form, and the Access Denied banner. See [`seal`].
+/// Seals an image with the default options: no owner, the compact format and the Access Denied banner.
 ///
 /// # Errors
-/// As [`seal`].
+/// Same as [`seal`].
 pub fn encrypt_image(original: &[u8], name: &str, keys: &SealKeys, limits: &Limits) -> Result<Vec<u8>, ImageError> {
     seal(original, name, keys, &SealOptions::default(), limits, &mut Scratch::new(0))
 }
 
-/// Opens a sealed picture. See [`unseal`].
+/// Unseals an image with the cluster key.
 ///
 /// # Errors
-/// As [`unseal`].
+/// Same as [`unseal`].
 pub fn decrypt_image(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<Unsealed, ImageError> {
     unseal(png, cluster_key, limits)
 }

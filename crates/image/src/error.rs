@@ -1,4 +1,4 @@
-//! The errors of labels and seals. Each message is one line that says what to do.
+//! Errors from labeling and sealing. Each message is a single line that includes a next step.
 
 use image_cloud_base::id::KeyId;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::format::Format;
 
-/// Why a picture was refused.
+/// The reason an image was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ImageError {
     #[error(
@@ -16,7 +16,7 @@ pub enum ImageError {
     NotAnImage,
     #[error("the file is empty: save it again, or fetch it again from where it came from")]
     Empty,
-    /// What should be opened is not even a picture.
+    /// The file to unseal is not an image at all.
     #[error("this is no locked picture: unpack it if it is packed, or fetch the file again from where it came from")]
     NotALockedPicture,
     #[error("{format} pictures cannot be labelled, only PNG, JPEG and WebP can: save it as one of these first")]
@@ -50,7 +50,7 @@ pub enum ImageError {
     NoLabel,
     #[error("this picture is not locked: it never was, or it was scaled or recompressed since")]
     NotSealed,
-    /// The picture shows the banner of a sealed picture, but holds no data.
+    /// The image shows the banner of a sealed image, but contains no data.
     #[error("this copy was changed on its way (recompressed, scaled or reduced in colours): ask for the original file")]
     ChangedCopy,
     #[error("this picture was locked in the form {found}, this program reads form {known}: update the program")]
@@ -72,12 +72,12 @@ pub enum ImageError {
 }
 
 impl ImageError {
-    /// Why a file of no known kind cannot be locked or labelled.
+    /// Returns the error for a file in no supported image format.
     pub const fn no_picture(file: &[u8]) -> ImageError {
         if file.is_empty() { ImageError::Empty } else { ImageError::NotAnImage }
     }
 
-    /// The code under which HTTP reports this error.
+    /// Returns the HTTP problem code for this error.
     pub const fn code(&self) -> ProblemCode {
         match self {
             ImageError::TooLarge { .. } | ImageError::TooManyPixels { .. } | ImageError::LabelTooLong { .. } => {
@@ -90,7 +90,7 @@ impl ImageError {
         }
     }
 
-    /// The body of the refusal, with `need` and `have` where something did not fit.
+    /// Returns the HTTP error body, with `need` and `have` set for size errors.
     pub fn problem(&self) -> Problem {
         let mut problem = Problem::new(self.code(), self.to_string());
         match *self {

@@ -1,13 +1,14 @@
-//! Sanitizes file names that another user chose. The share page applies the same rules in JavaScript, and both implementations are tested
-//! against `tests/file_names.json`.
+//! Sanitizes file names that another user chose. The share page applies the same rules in JavaScript, and both
+//! implementations are tested against `tests/file_names.json`.
 
 use crate::format::Format;
 
-/// File systems allow 255 bytes. The rest is left for prefixes and suffixes such as `locked_`, `-2` and `.part`.
+/// File systems allow 255 bytes. The remainder is reserved for prefixes and suffixes such as `locked_`, `-2` and
+/// `.part`.
 const MAX_STEM_BYTES: usize = 200;
 
-/// The name under which to save a received image. It has no directory, no leading dot or dash, no control or text direction characters,
-/// is valid on Windows, and has an extension that matches `content`.
+/// Returns a safe name for saving a received image. The name has no directory, no leading dot or dash, and no control
+/// or bidirectional characters. It is valid on Windows, and its extension matches `content`.
 pub fn safe_file_name(name: &str, content: &[u8]) -> String {
     let name = base_name(name);
     let (stem, extension) = match name.rsplit_once('.') {
@@ -36,13 +37,14 @@ pub fn safe_stem(stem: &str) -> String {
     }
 }
 
-/// The last component of a path, without characters that could disguise it when displayed.
+/// Returns the last path component, without characters that could disguise it when displayed.
 pub(crate) fn base_name(path: &str) -> String {
     let last = path.rsplit(['/', '\\']).next().unwrap_or_default();
     last.chars().filter(|letter| !is_invisible(*letter)).collect()
 }
 
-/// Control characters, direction marks and zero-width spaces. The joiners U+200C and U+200D stay: Persian text and emoji need them.
+/// Matches control characters, direction marks and zero-width spaces. The joiners U+200C and U+200D are allowed,
+/// because Persian text and emoji need them.
 fn is_invisible(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')

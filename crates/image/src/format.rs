@@ -1,11 +1,13 @@
-//! Recognises the kind of a picture by the first bytes of the file. All kinds that phones and cameras make can be locked. Other files
-//! cannot, because an opened file may end up in a browser, which would run the scripts of an SVG or HTML file.
+//! Detects image formats by their magic bytes.
+//!
+//! All common phone and camera formats can be sealed. Other files are rejected, because an unsealed file may be opened
+//! in a browser, which would run scripts embedded in SVG or HTML.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// A kind of picture.
+/// An image file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -15,17 +17,17 @@ pub enum Format {
     Jpeg,
     /// WebP (RFC 9649).
     WebP,
-    /// HEIF (ISO/IEC 23008-12), as iPhones make it.
+    /// HEIF (ISO/IEC 23008-12), as produced by iPhones.
     Heic,
     /// AV1 Image File Format.
     Avif,
-    /// Canon's raw files since 2018.
+    /// Canon raw format, used since 2018.
     Cr3,
     /// Graphics Interchange Format.
     Gif,
-    /// TIFF, and the raw files that are built like it: DNG, NEF, ARW and others.
+    /// TIFF and TIFF-based raw formats such as DNG, NEF and ARW.
     Tiff,
-    /// Fujifilm's raw files.
+    /// Fujifilm raw format.
     Raf,
     /// Windows bitmap.
     Bmp,
@@ -35,7 +37,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Every kind of picture.
+    /// All supported formats.
     pub const ALL: [Format; 11] = [
         Format::Png,
         Format::Jpeg,
@@ -50,7 +52,7 @@ impl Format {
         Format::JpegXl,
     ];
 
-    /// The kind of a file; none if it is no picture.
+    /// Detects a file's format. Returns `None` if it is not a supported image.
     pub fn of(file: &[u8]) -> Option<Format> {
         let begins = |beginnings: &[&[u8]]| beginnings.iter().any(|beginning| file.starts_with(beginning));
         if begins(&[b"\x89PNG\r\n\x1a\n"]) {
@@ -64,12 +66,12 @@ impl Format {
         } else if begins(&[b"GIF87a", b"GIF89a"]) {
             Some(Format::Gif)
         } else if begins(&[b"II*\0", b"MM\0*", b"II+\0", b"MM\0+", b"IIU\0", b"IIRO", b"IIRS", b"MMOR"]) {
-            // TIFF and BigTIFF in both byte orders, then Panasonic and Olympus, which use magic numbers of their own.
+            // TIFF and BigTIFF in both byte orders, then the Panasonic and Olympus variants.
             Some(Format::Tiff)
         } else if begins(&[b"FUJIFILMCCD-RAW "]) {
             Some(Format::Raf)
         } else if begins(&[b"BM"]) && matches!(file.get(14..18), Some([12..=124, 0, 0, 0])) {
-            // Two letters are not enough to recognise a bitmap, so this also checks the length of its second header.
+            // A two-byte signature is ambiguous, so also check the length of the DIB header.
             Some(Format::Bmp)
         } else if begins(&[b"\xff\x0a", b"\0\0\0\x0cJXL \r\n\x87\n"]) {
             Some(Format::JpegXl)
@@ -78,7 +80,7 @@ impl Format {
         }
     }
 
-    /// The media type, as HTTP and sealed pictures write it.
+    /// Returns the media type used in HTTP and in sealed images.
     pub const fn media_type(self) -> &'static str {
         match self {
             Format::Png => "image/png",
@@ -95,12 +97,12 @@ impl Format {
         }
     }
 
-    /// The kind of picture with this media type.
+    /// Returns the format with this media type.
     pub fn of_media_type(media_type: &str) -> Option<Format> {
         Format::ALL.into_iter().find(|format| format.media_type() == media_type)
     }
 
-    /// How the names of such files end; the first is the usual one.
+    /// Returns the format's file extensions, the default first.
     pub const fn extensions(self) -> &'static [&'static str] {
         match self {
             Format::Png => &["png", "apng"],
@@ -124,14 +126,14 @@ impl Format {
         self.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension))
     }
 
-    /// The extension for such a file: that of `name` if it is one for this kind, else the usual one.
+    /// Returns the extension of `name` if it matches this format, and the default extension otherwise.
     pub fn extension(self, name: &str) -> &'static str {
         let own = name.rsplit_once('.').map_or("", |(_, own)| own);
         let fits = self.extensions().iter().find(|extension| extension.eq_ignore_ascii_case(own));
         fits.unwrap_or(&self.extensions()[0])
     }
 
-    /// The extension for a picture that was locked with this media type; `bin` if it is no media type of a picture.
+    /// Returns the extension for an image sealed with this media type, or `bin` for an unknown media type.
     pub fn extension_of(media_type: &str, name: &str) -> &'static str {
         Format::of_media_type(media_type).map_or("bin", |format| format.extension(name))
     }
@@ -155,7 +157,8 @@ impl fmt::Display for Format {
     }
 }
 
-/// The kind of an ISO base media file, by the brands in its first box. Videos have this format, too; for them it returns none.
+/// Detects the format of an ISO base media file from the brands in its first box. Returns `None` for videos, which use
+/// the same container.
 fn kind_by_brands(file: &[u8]) -> Option<Format> {
     let length = u32::from_be_bytes(*file.first_chunk()?) as usize;
     let brands = file.get(8..length.min(file.len()))?.as_chunks::<4>().0;
@@ -165,7 +168,7 @@ fn kind_by_brands(file: &[u8]) -> Option<Format> {
         b"crx " => Some(Format::Cr3),
         _ => None,
     });
-    // Some HEIF files do not say how their pictures are compressed. They count as HEIC.
+    // Treat HEIF files that do not specify a codec as HEIC.
     named.or_else(|| brands.iter().any(|brand| matches!(brand, b"mif1" | b"msf1")).then_some(Format::Heic))
 }
 

@@ -1,20 +1,20 @@
-//! The header of a seal: a public part, and the wrap that only the cluster can open.
+//! The header of a sealed image: a public part, and a wrap that only the cluster can decrypt.
 //!
 //! ```text
-//! public part (93 bytes, numbers big-endian)
+//! public part (93 bytes, big-endian)
 //!   0  magic "IMGCLOUD"        8
 //!   8  version                 1
-//!   9  cluster id             32
-//!  41  key id                  8
+//!   9  cluster ID             32
+//!  41  key ID                  8
 //!  49  image nonce            32
-//!  81  bytes of the original   8
-//!  89  bytes of the header     4
-//! wrap: AES-256-GCM of the following, and its tag (16 bytes)
-//!   data key 32 | flags 1 (1: owner, 2: expiry) | owner 32 | expiry 8 | number of rights 1 | user 32, views 8 for each |
-//!   length 1, media type | length 1, name
+//!  81  payload length          8
+//!  89  header length           4
+//! wrap: AES-256-GCM ciphertext of the following, and its tag (16 bytes)
+//!   data key 32 | flags 1 (1: owner, 2: expiry, 4: returnable leases) | owner 32 | expiry 8 | number of rights 1 |
+//!   user 32, views 8 for each | length 1, media type | length 1, name
 //! ```
-//! The wrap's key and nonce are HKDF-SHA256(cluster key, salt = image nonce); the public part is associated data. The image nonce is drawn
-//! anew for every wrap, so neither the key nor the nonce repeats.
+//! The wrap's key and nonce are HKDF-SHA256(cluster key, salt = image nonce), and the public part is the associated
+//! data. Every wrap has a new random image nonce, so keys and nonces are never reused.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,35 +29,35 @@ use crate::keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 use crate::limits::Limits;
 pub use image_cloud_base::protocol::rights::MOST_RIGHTS;
 
-/// The version of the format that this program reads and writes.
+/// The format version that this crate reads and writes.
 pub const VERSION: u8 = 1;
-/// Length of the authentication tag after the encrypted bytes.
+/// Length of the authentication tag that follows a ciphertext.
 pub(crate) const TAG_BYTES: usize = 16;
-/// The longest file name in a wrap, in bytes. Common file systems have the same limit.
+/// Maximum file name length in a wrap, in bytes. Matches the limit of common file systems.
 pub const LONGEST_NAME: usize = 255;
 
 const MAGIC: [u8; 8] = *b"IMGCLOUD";
-/// Bytes of the public part.
+/// Length of the public part, in bytes.
 pub(crate) const PUBLIC_BYTES: usize = 93;
 
-/// The part of a seal's header that can be read without a key.
+/// The unencrypted part of a sealed image's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct PublicPart {
-    /// Version of the format.
+    /// The format version.
     pub version: u8,
-    /// The ledger that the seal belongs to.
+    /// The ledger that the image belongs to.
     pub cluster_id: ClusterId,
     /// The cluster key that encrypts the wrap.
     pub key_id: KeyId,
-    /// 32 random bytes, which are drawn anew for every wrap.
+    /// 32 random bytes, unique to each wrap.
     pub image_nonce: ImageNonce,
-    /// Bytes of the original.
+    /// Size of the original, in bytes.
     pub payload_bytes: u64,
-    /// Bytes of the header, this part included.
+    /// Size of the entire header, in bytes.
     pub header_bytes: u32,
 }
 
-/// The key that encrypts the original. Its debug form does not show it.
+/// The key that encrypts the original. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DataKey(pub [u8; 32]);
 
@@ -67,43 +67,44 @@ impl fmt::Debug for DataKey {
     }
 }
 
-/// Who may open a seal. By default a seal has no owner, and only the cluster key opens it.
+/// The access terms of a sealed image. By default it has no owner, and can be unsealed only with the cluster key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
-    /// Who may change the rights.
+    /// The user who can change the rights.
     pub owner: Option<UserId>,
-    /// How many views each user has; at most [`MOST_RIGHTS`] users.
+    /// Number of views per user, for at most [`MOST_RIGHTS`] users.
     pub rights: BTreeMap<UserId, u64>,
-    /// When the rights end, in milliseconds since 1970.
+    /// Expiry time of the rights, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// Whether views of a lease may be given back.
+    /// Whether unused leased views can be returned.
     pub leases_returnable: bool,
 }
 
 /// The decrypted content of a wrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wrap {
-    /// The key of the payload.
+    /// The key that encrypts the payload.
     pub data_key: DataKey,
-    /// Who may open the seal.
+    /// The access terms.
     pub terms: Terms,
     /// Media type of the original.
     pub media_type: String,
-    /// File name of the original, without any folder.
+    /// File name of the original, without a directory.
     pub name: String,
 }
 
-/// A finished header: public part and closed wrap.
+/// A complete header: the public part and the encrypted wrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The part that everybody can read.
+    /// The unencrypted part.
     pub public: PublicPart,
     bytes: Vec<u8>,
 }
 
 impl Header {
-    /// Encrypts a wrap and makes the header. This is the only step of sealing that needs the cluster key. The rest needs only the finished
-    /// header and the data key, so it can be done elsewhere ([`seal_under`](crate::seal::seal_under)).
+    /// Encrypts a wrap and builds the header. This is the only sealing step that needs the cluster key. The remaining
+    /// steps need only the header and the data key, so they can run elsewhere (see
+    /// [`seal_under`](crate::seal::seal_under)).
     ///
     /// # Errors
     /// [`ImageError::TooManyRights`], [`ImageError::NameTooLong`], [`ImageError::TooLarge`].
@@ -131,7 +132,7 @@ impl Header {
         Ok(Header { public, bytes })
     }
 
-    /// Reads a header from the beginning of `data`, which may have more bytes after it. Nothing is allocated before the length is checked.
+    /// Parses a header from the start of `data`, ignoring trailing bytes. Validates the length before allocating.
     ///
     /// # Errors
     /// [`ImageError::NotSealed`], [`ImageError::WrongVersion`], [`ImageError::TooLarge`], [`ImageError::Tampered`].
@@ -141,20 +142,21 @@ impl Header {
         Ok(Header { public, bytes: bytes.to_vec() })
     }
 
-    /// The whole header as it stands in the file.
+    /// Returns the encoded header, as stored in the file.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The id of the image: BLAKE3-256 of the whole header.
+    /// Returns the image ID: the BLAKE3-256 hash of the encoded header.
     pub fn image_id(&self) -> ImageId {
         ImageId(*blake3::hash(&self.bytes).as_bytes())
     }
 
-    /// Opens the wrap.
+    /// Decrypts the wrap.
     ///
     /// # Errors
-    /// [`ImageError::WrongKey`] if the header names another key, [`ImageError::Tampered`] if the wrap does not open under this one.
+    /// Returns [`ImageError::WrongKey`] if the header has a different key ID, or [`ImageError::Tampered`] if
+    /// authentication fails.
     pub fn open(&self, cluster_key: &ClusterKey) -> Result<Wrap, ImageError> {
         let own = cluster_key.id();
         if self.public.key_id != own {
@@ -168,8 +170,8 @@ impl Header {
         Wrap::from_bytes(contents).ok_or(altered)
     }
 
-    /// Key and nonce of the payload: HKDF-SHA256(data key, salt = BLAKE3-256 of this header). So the payload keys differ even if two
-    /// headers hold the same data key.
+    /// Derives the payload's key and nonce as HKDF-SHA256(data key, salt = BLAKE3-256 of this header). Payload keys
+    /// therefore differ even if two headers contain the same data key.
     pub(crate) fn payload_key(&self, data_key: &DataKey) -> (LessSafeKey, Nonce) {
         derive(&data_key.0, &self.image_id().0, b"image-cloud payload v1")
     }
@@ -224,7 +226,7 @@ impl PublicPart {
 }
 
 impl Wrap {
-    /// The bytes of the wrap before they are encrypted.
+    /// Encodes the wrap's plaintext.
     ///
     /// # Errors
     /// [`ImageError::TooManyRights`], [`ImageError::NameTooLong`].
@@ -251,7 +253,7 @@ impl Wrap {
         Ok(bytes)
     }
 
-    /// Reads the decrypted bytes of a wrap. None if [`Self::to_bytes`] did not make them.
+    /// Parses a wrap's plaintext. Returns `None` unless it is valid output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Wrap> {
         let mut reader = Reader(bytes);
         let data_key = DataKey(reader.take()?);
@@ -316,10 +318,10 @@ fn derive(secret: &[u8; 32], salt: &[u8; 32], purpose: &[u8]) -> (LessSafeKey, N
 }
 
 impl KeyRing {
-    /// Opens the wrap of a header, under the key that the header names.
+    /// Decrypts a header's wrap with the key that the header identifies.
     ///
     /// # Errors
-    /// As [`Self::key`], and [`ImageError::Tampered`] if the wrap does not open under that key.
+    /// Same as [`Self::key`]. Also returns [`ImageError::Tampered`] if authentication fails.
     pub fn open(&self, header: &Header) -> Result<Wrap, ImageError> {
         header.open(self.key(header.public.key_id)?)
     }

@@ -1,4 +1,4 @@
-//! Keys and ids of a cluster.
+//! Cluster keys and the key ring.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,22 +6,22 @@ use std::fmt;
 use crate::error::ImageError;
 pub use image_cloud_base::id::{ClusterId, ImageNonce, KeyId, UserId};
 
-/// The secret under which a cluster wraps data keys. Its debug form shows the key id only.
+/// The key with which a cluster wraps data keys. `Debug` output shows only the key ID.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey([u8; 32]);
 
 impl ClusterKey {
-    /// Makes a key of these bytes, which must be random.
+    /// Creates a key from bytes, which must be random.
     pub const fn new(bytes: [u8; 32]) -> Self {
         ClusterKey(bytes)
     }
 
-    /// The id of the key: eight bytes that reveal nothing about it.
+    /// Returns the key ID: eight bytes that reveal nothing about the key.
     pub fn id(&self) -> KeyId {
         KeyId::of(&self.0)
     }
 
-    /// The key itself. It may only be written where nobody but its owner can read it.
+    /// Returns the raw key. Store it only where its owner alone can read it.
     pub const fn secret_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -33,8 +33,8 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// The keys of a cluster. The current key seals new images, the old keys still open what they sealed, and of the retired keys only the ids
-/// are known.
+/// A cluster's keys. The current key seals new images, old keys can still unseal, and retired keys are known only by
+/// ID.
 #[derive(Clone, Debug)]
 pub struct KeyRing {
     current: ClusterKey,
@@ -43,28 +43,28 @@ pub struct KeyRing {
 }
 
 impl KeyRing {
-    /// Makes a ring of these keys. A key whose id is among the retired ones opens nothing, even if it is also the current key or an old
-    /// one.
+    /// Creates a key ring. A key listed in `retired` is unusable, even if it is also passed as the current key or an
+    /// old key.
     pub fn new(current: ClusterKey, old: impl IntoIterator<Item = ClusterKey>, retired: BTreeSet<KeyId>) -> KeyRing {
         let old = old.into_iter().map(|key| (key.id(), key)).filter(|(id, _)| !retired.contains(id)).collect();
         KeyRing { current, old, retired }
     }
 
-    /// The key under which new images are sealed.
+    /// Returns the key used to seal new images.
     pub const fn current(&self) -> &ClusterKey {
         &self.current
     }
 
-    /// All keys that open something, the current one first.
+    /// Returns all keys that can unseal, the current key first.
     pub fn keys(&self) -> impl Iterator<Item = &ClusterKey> {
         let all = std::iter::once(&self.current).chain(self.old.values().filter(|key| **key != self.current));
         all.filter(|key| !self.retired.contains(&key.id()))
     }
 
-    /// The key with this id.
+    /// Looks up a key by ID.
     ///
     /// # Errors
-    /// [`ImageError::RetiredKey`], and [`ImageError::WrongKey`] for a key that was never in this ring.
+    /// Returns [`ImageError::RetiredKey`] for a retired key, or [`ImageError::WrongKey`] for an unknown one.
     pub fn key(&self, id: KeyId) -> Result<&ClusterKey, ImageError> {
         if self.retired.contains(&id) {
             return Err(ImageError::RetiredKey { key: id });

@@ -1,5 +1,5 @@
-//! Labels: names and a quota in the lowest bits of the user's own picture. A label is a mark and not a secret. Saving the picture with loss
-//! removes it.
+//! Labels: user names and a quota embedded in the least significant bits of an image. A label is a watermark rather
+//! than a secret, and lossy compression removes it.
 
 use image_cloud_base::protocol::job::{Label, SealForm};
 use png::{Compression, Encoder, EncodingError, Filter, Transformations, chunk};
@@ -14,26 +14,26 @@ use crate::limits::Limits;
 use crate::lsb::extract_bits;
 use crate::probe::{Probe, probe};
 
-/// Bytes of the length that stands before a label's JSON.
+/// Size of the length prefix before a label's JSON.
 const LENGTH_BYTES: usize = 4;
 
-/// The most memory that [`label()`] will take for this file, in bytes. It is computed from the header, before anything is allocated, so
-/// that a node can first reserve this much.
+/// Returns an upper bound on the memory that [`label()`] needs for this file, in bytes. Reads only the header, so a
+/// node can reserve the memory before allocating it.
 ///
 /// # Errors
-/// As [`probe`], and [`ImageError::TooLarge`].
+/// Same as [`probe`], plus [`ImageError::TooLarge`].
 pub fn decoded_bytes(file: &[u8], limits: &Limits) -> Result<u64, ImageError> {
     limits.check_original(file.len())?;
     Ok(decode::memory(&probe(file, limits)?, file.len()))
 }
 
-/// Writes `label` into the lowest bits of a picture and returns that picture as a PNG.
+/// Embeds `label` in the least significant bits of an image, and returns the result as a PNG.
 ///
-/// A sample of 16 bits carries its bit in the upper byte, because that is what remains when a program reduces it to 8 bits.
+/// A 16-bit sample carries its bit in the high byte, which survives a reduction to 8 bits.
 ///
 /// # Example
-/// An 8 × 8 grey picture has 64 samples. A label's JSON is longer, so the example shows the bits of the 3-byte text `{}x`:
-/// length 3 as 32 bits, then 24 bits, row by row, one bit a sample, most significant bit first:
+/// An 8 × 8 grayscale image has 64 samples, too few for a real label, so this example embeds the 3-byte text `{}x`. The
+/// 32-bit length is followed by 24 data bits, row by row, one bit per sample, most significant bit first:
 /// ```text
 /// row 0   0 0 0 0 0 0 0 0   length, byte 0 = 0
 /// row 1   0 0 0 0 0 0 0 0   length, byte 1 = 0
@@ -42,13 +42,13 @@ pub fn decoded_bytes(file: &[u8], limits: &Limits) -> Result<u64, ImageError> {
 /// row 4   0 1 1 1 1 0 1 1   '{' = 0x7b
 /// row 5   0 1 1 1 1 1 0 1   '}' = 0x7d
 /// row 6   0 1 1 1 1 0 0 0   'x' = 0x78
-/// row 7   – – – – – – – –   as before
+/// row 7   – – – – – – – –   unchanged
 /// ```
-/// An RGB picture of 8 × 8 has 192 samples, R G B R G B … of each row, room for 20 bytes.
+/// An 8 × 8 RGB image has 192 samples (R G B R G B … in each row), enough for 20 bytes.
 ///
 /// # Errors
-/// As [`probe`]; [`ImageError::Locked`], [`ImageError::Animated`], [`ImageError::LabelTooLong`], [`ImageError::CarrierTooSmall`], and
-/// [`ImageError::Damaged`] if the decoder finds damage.
+/// Same as [`probe`], plus [`ImageError::Locked`], [`ImageError::Animated`], [`ImageError::LabelTooLong`],
+/// [`ImageError::CarrierTooSmall`], and [`ImageError::Damaged`] if the decoder detects corruption.
 pub fn label(
     file: &[u8],
     label: &Label,
@@ -65,8 +65,8 @@ pub fn label(
         return Err(ImageError::LabelTooLong { have, limit });
     }
     let probe = still_picture(file, limits)?;
-    // Two refusals need no decoding: a label that would not even fit if all pixels were opaque, and a result that would be too large to be
-    // read again.
+    // Fail before decoding if the label cannot fit even in a fully opaque image, or if the output would be too large to
+    // read back.
     let samples = u64::from(probe.width) * u64::from(probe.height) * u64::from(colour_samples(probe.channels));
     check_fits(&json, samples)?;
     if form == SealForm::Stored {
@@ -80,7 +80,7 @@ pub fn label(
     Ok(written)
 }
 
-/// Writes the picture as a PNG.
+/// Encodes the image as a PNG.
 fn write(decoded: &Decoded, form: SealForm, scratch: &mut Scratch) -> Result<Vec<u8>, EncodingError> {
     let mut file = scratch.take(decoded.samples.len());
     file.clear();
@@ -89,10 +89,11 @@ fn write(decoded: &Decoded, form: SealForm, scratch: &mut Scratch) -> Result<Vec
         SealForm::Compact => Compression::Fastest,
         SealForm::Stored => Compression::NoCompression,
     });
-    // With this filter photos take a sixth less than with the default one, which compares with the row above. The time is the same.
+    // For photos, this filter gives output one sixth smaller than the default, which predicts from the row above, at
+    // the same speed.
     encoder.set_filter(Filter::Sub);
     let mut writer = encoder.write_header()?;
-    // The encoder does not write this chunk itself, as it does with all others about the colours.
+    // Unlike the other color chunks, the encoder does not write this one itself.
     if let Some(code) = &decoded.info.coding_independent_code_points {
         let range = u8::from(code.is_video_full_range_image);
         let data = [code.color_primaries, code.transfer_function, code.matrix_coefficients, range];
@@ -103,10 +104,10 @@ fn write(decoded: &Decoded, form: SealForm, scratch: &mut Scratch) -> Result<Vec
     Ok(file)
 }
 
-/// Reads the label of a PNG picture; decodes only the rows that hold it.
+/// Reads the label from a PNG, decoding only the rows that contain it.
 ///
 /// # Errors
-/// As [`probe`]; [`ImageError::NoLabel`] if the samples hold no valid one.
+/// Same as [`probe`], plus [`ImageError::NoLabel`] if there is no valid label.
 pub fn read_label(png: &[u8], limits: &Limits) -> Result<Label, ImageError> {
     limits.check_labelled(png.len() as u64)?;
     if Format::of(png).ok_or_else(|| ImageError::no_picture(png))? != Format::Png {
@@ -117,7 +118,7 @@ pub fn read_label(png: &[u8], limits: &Limits) -> Result<Label, ImageError> {
     let mut length = [0; LENGTH_BYTES];
     samples.read(&mut length)?;
     let length = u32::from_be_bytes(length);
-    // The length comes from the file, so it is checked before anything is allocated for it.
+    // The length is untrusted, so validate it before allocating.
     let most = u64::from(probe.width) * u64::from(probe.height) * u64::from(colour_samples(probe.channels)) / 8;
     if length > limits.label_bytes || u64::from(length) + LENGTH_BYTES as u64 > most {
         return Err(ImageError::NoLabel);
@@ -127,27 +128,27 @@ pub fn read_label(png: &[u8], limits: &Limits) -> Result<Label, ImageError> {
     serde_json::from_slice(&json).map_err(|_| ImageError::NoLabel)
 }
 
-/// How long a label a picture can carry, and how labelling changes the picture.
+/// An image's label capacity, and the conversions that labeling applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Capacity {
-    /// The longest JSON that fits, in bytes; at most [`Limits::label_bytes`].
+    /// Maximum length of the label's JSON, in bytes. At most [`Limits::label_bytes`].
     pub label_bytes: u64,
-    /// Format of the file.
+    /// Format of the input file.
     pub format: Format,
-    /// Width of the labelled picture in pixels.
+    /// Width of the labeled image, in pixels.
     pub width: u32,
-    /// Height of the labelled picture in pixels.
+    /// Height of the labeled image, in pixels.
     pub height: u32,
-    /// Colour type of the labelled picture: `grey`, `grey+alpha`, `rgb` or `rgb+alpha`.
+    /// Color type of the labeled image: `grey`, `grey+alpha`, `rgb` or `rgb+alpha`.
     pub colour: &'static str,
-    /// What labelling changes in the picture, apart from the lowest bits.
+    /// The changes that labeling makes besides embedding the label.
     pub changes: Vec<&'static str>,
 }
 
-/// Measures how long a label a picture can carry. It decodes the picture, because only opaque pixels count.
+/// Computes an image's label capacity. Decodes the image, because only opaque pixels carry data.
 ///
 /// # Errors
-/// As [`label()`].
+/// Same as [`label()`].
 pub fn capacity(file: &[u8], limits: &Limits) -> Result<Capacity, ImageError> {
     let probe = still_picture(file, limits)?;
     let decoded = decode(file, &probe, limits, &mut Scratch::new(0))?;
@@ -171,19 +172,19 @@ pub fn capacity(file: &[u8], limits: &Limits) -> Result<Capacity, ImageError> {
     })
 }
 
-/// Probes a picture, and refuses one with several frames.
+/// Probes an image, rejecting animations.
 fn still_picture(file: &[u8], limits: &Limits) -> Result<Probe, ImageError> {
     limits.check_original(file.len())?;
     let probe = probe(file, limits)?;
     if probe.animated { Err(ImageError::Animated { format: probe.format }) } else { Ok(probe) }
 }
 
-/// How many samples of a pixel are colours and not alpha.
+/// Returns the number of channels excluding alpha.
 const fn colour_samples(channels: u8) -> u8 {
     channels - (channels + 1) % 2
 }
 
-/// How many bytes a pixel has, and how many of them are colours. The alpha comes after the colours.
+/// Returns the total and color bytes per pixel. Alpha follows the color bytes.
 fn pixel_bytes(decoded: &Decoded) -> (usize, usize) {
     let (pixel, channels) = (decoded.info.bytes_per_pixel(), decoded.channels());
     (pixel, pixel / channels * usize::from(colour_samples(channels as u8)))
@@ -205,7 +206,7 @@ fn check_fits(json: &[u8], samples: u64) -> Result<(), ImageError> {
     if need_bytes > have_bytes { Err(ImageError::CarrierTooSmall { need_bytes, have_bytes }) } else { Ok(()) }
 }
 
-/// Writes the length of the JSON and the JSON itself into the lowest bits.
+/// Embeds the length-prefixed JSON in the least significant bits.
 fn embed(decoded: &mut Decoded, json: &[u8]) -> Result<(), ImageError> {
     check_fits(json, usable_samples(decoded))?;
     let message = [&(json.len() as u32).to_be_bytes(), json].concat();
@@ -219,7 +220,7 @@ fn embed(decoded: &mut Decoded, json: &[u8]) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// Reads the samples of a PNG that can carry bits. Rows are decoded only when their samples are needed.
+/// Reads the data-carrying samples of a PNG, decoding rows on demand.
 struct Samples<'a> {
     reader: png::Reader<std::io::Cursor<&'a [u8]>>,
     gathered: Vec<u8>,
@@ -237,7 +238,7 @@ impl<'a> Samples<'a> {
         let channels = reader.output_color_type().0.samples();
         let mut samples = Samples { reader, gathered: Vec::new(), used: 0, interlaced: probe.interlaced, channels };
         if samples.interlaced {
-            // The rows of an interlaced picture do not come in order, so the whole picture is decoded.
+            // Interlaced rows arrive out of order, so decode the entire image.
             let decoded = decode(png, probe, limits, &mut Scratch::new(0))?.with_8_bits();
             gather(&mut samples.gathered, &decoded.samples, channels);
         }
@@ -262,7 +263,7 @@ impl<'a> Samples<'a> {
     }
 }
 
-/// Appends the samples of a row that can carry bits: the colours of opaque pixels.
+/// Appends a row's data-carrying samples: the color channels of opaque pixels.
 fn gather(gathered: &mut Vec<u8>, row: &[u8], channels: usize) {
     if channels % 2 == 1 {
         gathered.extend_from_slice(row);

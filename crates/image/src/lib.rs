@@ -1,55 +1,59 @@
-//! Images: labels and seals. Pure: bytes in, bytes or a typed error out.
+//! Image labeling and sealing. All functions are pure: they take bytes and return bytes or a typed error.
 //!
-//! # What becomes of a picture
+//! # Input handling
 //!
-//! Sealing keeps all bytes of the file as they are, EXIF data included. Only the first bytes are examined, for the [kind of
-//! picture](Format). Labelling decodes a PNG, JPEG or WebP picture and writes a PNG that is not interlaced:
+//! Sealing preserves every byte of the file, including EXIF data, and inspects only the magic bytes to detect the
+//! [format](Format). Labeling decodes a PNG, JPEG or WebP image and writes a non-interlaced PNG:
 //!
-//! | the picture | the rule |
+//! | Input | Handling |
 //! |---|---|
-//! | grey or RGB of 8 or 16 bits a sample | stays so |
-//! | grey of 1, 2 or 4 bits | becomes 8-bit grey over the full range |
-//! | palette | becomes RGB: the lowest bit of an index would pick another colour |
-//! | transparent colour (`tRNS`) | becomes an alpha channel |
-//! | alpha | never changed; pixels with alpha below 255 carry nothing |
-//! | interlaced PNG, progressive JPEG | decoded, written without interlacing |
-//! | JPEG, CMYK JPEG | RGB, or grey if the file is grey |
-//! | arithmetic-coded, lossless or 12-bit JPEG | refused |
+//! | gray or RGB, 8 or 16 bits per sample | unchanged |
+//! | gray, 1, 2 or 4 bits per sample | scaled to full-range 8-bit gray |
+//! | palette | expanded to RGB, because changing an index's lowest bit would select a different color |
+//! | transparent color (`tRNS`) | converted to an alpha channel |
+//! | alpha | never modified; pixels with alpha below 255 carry no data |
+//! | interlaced PNG, progressive JPEG | decoded and written without interlacing |
+//! | JPEG, CMYK JPEG | converted to RGB, or to gray for a grayscale file |
+//! | arithmetic-coded, lossless or 12-bit JPEG | rejected |
 //! | EXIF orientation | applied to the pixels (JPEG, WebP and PNG) |
-//! | colour profile (ICC) | kept if it is one for the samples, as are a PNG's `gAMA`, `cHRM`, `sRGB`, `cICP`, `pHYs` |
+//! | ICC profile | preserved if it matches the samples, as are a PNG's `gAMA`, `cHRM`, `sRGB`, `cICP` and `pHYs` |
 //! | EXIF, GPS position, XMP, text | dropped |
-//! | animated PNG or WebP | refused: a PNG would keep one frame only |
-//! | too small | refused, with the bytes that are needed and those there are |
-//! | over the limits | refused from the header, before anything is allocated |
+//! | animated PNG or WebP | rejected, because the output would have only one frame |
+//! | too small | rejected, with the required and available bytes |
+//! | over the limits | rejected based on the header, before any allocation |
 //!
 //! # The sealed image
 //!
-//! A locked picture is a PNG that shows the cover: a banner, and below it an area as large as the payload needs. Every sample of that area
-//! has four bits of hidden data: first the header, then the payload. The header consists of the public part and the wrap.
+//! A sealed image is a PNG that shows the cover: a banner above a data area sized to fit the payload. Each sample of
+//! the data area carries four bits, first of the header and then of the payload. The header consists of the public part
+//! and the wrap.
 //!
-//! | part | what | protected by |
+//! | Part | Contents | Protection |
 //! |---|---|---|
-//! | public part | magic, version, cluster id, key id, image nonce, payload length | associated data of the wrap |
-//! | wrap | data key, owner, rights, expiry, whether leases come back, media type, name | AES-256-GCM (cluster key, image nonce) |
-//! | payload | the original file, bit for bit | AES-256-GCM (data key, BLAKE3-256 of the whole header), header as associated data |
+//! | public part | magic, version, cluster ID, key ID, image nonce, payload length | associated data of the wrap |
+//! | wrap | data key, owner, rights, expiry, whether leases are returnable, media type, name | AES-256-GCM (cluster key, image nonce) |
+//! | payload | the original file, bit for bit | AES-256-GCM (data key, BLAKE3-256 of the header), header as associated data |
 //!
-//! HKDF-SHA256 makes the key and the nonce of AES-256-GCM from what stands in brackets: a secret, and the salt.
+//! Each AES-256-GCM key and nonce is derived with HKDF-SHA256 from the (secret, salt) pair in parentheses.
 //!
-//! The file needs no database: who has the cluster key can open it, and a stranger cannot even read who may open it. The cluster id is
-//! BLAKE3-256 of the first membership with its random incarnations. It names the *ledger*, so that a ledger that was reset cannot give
-//! spent views back. A node that does not know the cluster id yet does not seal.
+//! The file is self-contained: the cluster key is enough to unseal it, and without that key even the recipient list is
+//! unreadable. The cluster ID is the BLAKE3-256 hash of the initial membership, including its random incarnations. It
+//! identifies the *ledger*, so resetting the ledger cannot restore spent views. A node does not seal until it has the
+//! cluster ID.
 //!
-//! A sealed file has one of two forms. `compact` uses Huffman codes and takes about 1.04 times the payload. `stored` takes twice the
-//! payload, and is written and read several times as fast.
+//! A sealed file has one of two formats. "Compact" is Huffman-coded and about 1.04 times the payload size. "Stored" is
+//! twice the payload size, but several times faster to write and read.
 //!
-//! **Keys.** A header names its cluster key, so a cluster may have several keys (`image::KeyRing`). The current key seals, and the old ones
-//! still open. An image under a retired key is refused with the id of that key. The current key is in `cluster.key`. The others are in
-//! `old-keys.toml`, which is written first and read last, so that no reader misses a key (`config/secrets/key_ring.rs`). A node notices
-//! changes of these files while it runs, so that a retirement needs no restart, which somebody could forget. For views it checks the files
-//! at most ten times a second (`node/keys.rs`).
+//! **Keys.** The header identifies its cluster key, so a cluster can have several keys (`image::KeyRing`). The current
+//! key seals, and old keys can still unseal. An image sealed with a retired key is rejected with that key's ID. The
+//! current key is in `cluster.key`. The others are in `old-keys.toml`, which is written first and read last so that no
+//! reader misses a key (`config/secrets/key_ring.rs`). A running node reloads these files when they change, so retiring
+//! a key does not depend on a restart. For views, it checks the files at most ten times per second
+//! (`state/cluster_keys.rs`).
 //!
-//! **Changed copies.** A reader that finds no seal checks whether the picture shows our banner (`cover/recognise.rs`). If so, it reports
-//! that the copy was recompressed, scaled or reduced in colours. Any other picture is just "not locked".
+//! **Altered copies.** If an image has no sealed data, the reader checks whether it shows the banner
+//! (`cover/detect.rs`). If so, it reports that the copy was recompressed, scaled or color-reduced. Any other image is
+//! reported as not encrypted.
 
 pub mod buffer_pool;
 mod carrier;

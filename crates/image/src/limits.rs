@@ -1,22 +1,22 @@
-//! The limits for the size of pictures, headers and labels.
+//! Size limits for images, headers and labels.
 
 use crate::error::ImageError;
 
-/// The limits of the image work. What comes in is checked before memory is allocated for it.
+/// Limits for image processing. Input is checked against them before memory is allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest original, in bytes.
+    /// Maximum size of an original, in bytes.
     pub original_bytes: u64,
-    /// The largest sealed file, in bytes. This limit holds for sealing and for opening, so whatever can be sealed can be opened. A stored
-    /// seal takes twice the original.
+    /// Maximum size of a sealed file, in bytes. Applies to both sealing and unsealing, so anything that can be sealed
+    /// can be unsealed. The stored format is twice the size of the original.
     pub sealed_bytes: u64,
-    /// The most pixels of a picture.
+    /// Maximum number of pixels.
     pub pixels: u64,
-    /// The longest side of a picture, in pixels.
+    /// Maximum width or height, in pixels.
     pub side: u32,
-    /// The longest header of a seal, in bytes.
+    /// Maximum size of a sealed image's header, in bytes.
     pub header_bytes: u32,
-    /// The longest JSON of a label, in bytes.
+    /// Maximum size of a label's JSON, in bytes.
     pub label_bytes: u32,
 }
 
@@ -34,19 +34,19 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The limits of a configuration, which counts in mebibytes and millions of pixels.
+    /// Creates limits from configuration values, given in MiB and megapixels.
     pub fn configured(original_mib: u64, sealed_mib: u64, megapixels: u64, side: u32) -> Self {
         let (original_bytes, sealed_bytes) = (original_mib << 20, sealed_mib << 20);
         Limits { original_bytes, sealed_bytes, pixels: megapixels * 1_000_000, side, ..Limits::default() }
     }
 
-    /// The largest file that may come in or go out, whether it is sealed, labelled or neither. A labelled photo may hardly be smaller than
-    /// its samples, of which a pixel has at most four.
+    /// Returns the maximum size of any input or output file. A labeled photo can be nearly as large as its raw samples,
+    /// of which there are up to four per pixel.
     pub fn file_bytes(&self) -> u64 {
         self.original_bytes.max(self.sealed_bytes).max(4 * self.pixels)
     }
 
-    /// Refuses an original that is larger than the limit.
+    /// Rejects an original that exceeds the size limit.
     pub fn check_original(&self, bytes: usize) -> Result<(), ImageError> {
         check("picture", bytes as u64, self.original_bytes)
     }

@@ -1,16 +1,16 @@
-//! Reads and writes the lower bits of samples, which hide a label or a seal.
+//! Reads and writes the low bits of samples, which carry a label or sealed data.
 //!
-//! Each loop has the shape that the compiler turns into vector code: eight samples are one `u64`. `multiversion` compiles it
-//! for AVX-512, AVX2 and the baseline and picks one at run time, so that all of them run at the speed of `memcpy`.
+//! Each loop processes eight samples as one `u64` so that it auto-vectorizes. `multiversion` compiles AVX-512, AVX2 and
+//! baseline variants and selects one at run time, so each loop runs at about `memcpy` speed.
 
 use multiversion::multiversion;
 
-/// Every sample's lowest bit.
+/// Selects the least significant bit of each byte.
 const LOWEST: u64 = 0x0101_0101_0101_0101;
-/// Bits 0, 9, 18 … 63: gathers the lowest bits of eight bytes, most significant bit first.
+/// Has bits 0, 9, 18 … 63 set. Multiplying by it packs the low bits of eight bytes into one byte, MSB first.
 const GATHER: u64 = 0x8040_2010_0804_0201;
 
-/// Reads `data.len()` bytes from the lowest bits of `samples`, most significant bit first, one bit a sample.
+/// Fills `data` from the least significant bits of `samples`, one bit per sample, MSB first.
 ///
 /// # Panics
 /// If there are fewer than `8 × data.len()` samples.
@@ -26,13 +26,13 @@ fn extract_bits_kernel(samples: &[u8], data: &mut [u8]) {
     }
 }
 
-/// The upper four bits of every sample of a seal's data area: nearly black.
+/// The high nibble of every sample in the data area, which makes it nearly black.
 pub const DATA_AREA: u8 = 0x20;
 
-/// Writes `data` as samples of a seal's data area, four bits each, upper half of a byte first.
+/// Writes `data` as data area samples, four bits per sample, high nibble first.
 ///
 /// # Panics
-/// If there are not exactly `2 × data.len()` samples, or if `data.len()` is no multiple of 4.
+/// If there are not exactly `2 × data.len()` samples, or if `data.len()` is not a multiple of 4.
 pub fn write_nibbles(samples: &mut [u8], data: &[u8]) {
     assert!(samples.len() == 2 * data.len() && data.len().is_multiple_of(4), "rows are whole groups of eight samples");
     write_nibbles_kernel(samples, data);
@@ -49,10 +49,10 @@ fn write_nibbles_kernel(samples: &mut [u8], data: &[u8]) {
     }
 }
 
-/// Reads the lower four bits of each sample, the reverse of [`write_nibbles`]; the upper four may be anything.
+/// Reads the low nibble of each sample, ignoring the high nibble. The inverse of [`write_nibbles`].
 ///
 /// # Panics
-/// If there are not exactly `2 × data.len()` samples, or if `data.len()` is no multiple of 4.
+/// If there are not exactly `2 × data.len()` samples, or if `data.len()` is not a multiple of 4.
 pub fn read_nibbles(samples: &[u8], data: &mut [u8]) {
     assert!(samples.len() == 2 * data.len() && data.len().is_multiple_of(4), "rows are whole groups of eight samples");
     read_nibbles_kernel(samples, data);
@@ -73,7 +73,7 @@ fn read_nibbles_kernel(samples: &[u8], data: &mut [u8]) {
 mod tests {
     use super::*;
 
-    /// Bytes without a visible pattern, the same in every run.
+    /// Returns deterministic pseudorandom bytes.
     fn bytes(length: usize) -> Vec<u8> {
         (0..length as u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 13) as u8).collect()
     }

@@ -1,44 +1,43 @@
-//! Reads the header of a PNG, JPEG or WebP file, without a decoder and without allocating.
+//! Parses PNG, JPEG and WebP headers without decoding or allocating.
 
 use crate::error::ImageError;
 use crate::format::Format;
 use crate::limits::Limits;
 use crate::png::Chunks;
 
-/// What the header of a picture says.
+/// Image properties read from the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Probe {
-    /// The format.
     pub format: Format,
     /// Width in pixels, before any rotation.
     pub width: u32,
     /// Height in pixels, before any rotation.
     pub height: u32,
-    /// Samples of a pixel once it is decoded: 1 grey, 2 grey and alpha, 3 RGB, 4 RGB and alpha.
+    /// Samples per decoded pixel: 1 (gray), 2 (gray and alpha), 3 (RGB) or 4 (RGBA).
     pub channels: u8,
-    /// Bits of a sample in the file.
+    /// Bits per sample in the file.
     pub bit_depth: u8,
-    /// Whether it is a PNG with a palette.
+    /// Whether the image is a palette PNG.
     pub palette: bool,
-    /// Whether it is an interlaced PNG or a progressive JPEG.
+    /// Whether the image is an interlaced PNG or a progressive JPEG.
     pub interlaced: bool,
-    /// Whether it has more than one frame.
+    /// Whether the image has more than one frame.
     pub animated: bool,
 }
 
 impl Probe {
-    /// Bytes of the decoded samples.
+    /// Returns the size of the decoded samples, in bytes.
     pub(crate) fn decoded_bytes(&self) -> u64 {
         let of_a_sample = if self.bit_depth > 8 { 2 } else { 1 };
         u64::from(self.width) * u64::from(self.height) * u64::from(self.channels) * of_a_sample
     }
 }
 
-/// Reads the header of a picture and checks that its dimensions are within `limits` and that the file reaches its end.
+/// Parses an image header, and checks that the dimensions are within `limits` and that the file is not truncated.
 ///
 /// # Errors
-/// [`ImageError::NotAnImage`], [`ImageError::NotDecoded`], [`ImageError::UnusualJpeg`], [`ImageError::Truncated`], [`ImageError::Damaged`],
-/// [`ImageError::TooManyPixels`].
+/// [`ImageError::NotAnImage`], [`ImageError::NotDecoded`], [`ImageError::UnusualJpeg`], [`ImageError::Truncated`],
+/// [`ImageError::Damaged`], [`ImageError::TooManyPixels`].
 pub fn probe(file: &[u8], limits: &Limits) -> Result<Probe, ImageError> {
     match Format::of(file).ok_or_else(|| ImageError::no_picture(file))? {
         Format::Png => png(file, limits),
@@ -48,13 +47,13 @@ pub fn probe(file: &[u8], limits: &Limits) -> Result<Probe, ImageError> {
     }
 }
 
-/// Returns what seems to be wrong with a picture: it ends early, or contradicts itself. Such a picture can still be locked, but its owner
-/// should know, because there may be a better copy. In some kinds of pictures damage cannot be seen.
+/// Returns an error if the image appears truncated or inconsistent. Such an image can still be sealed, but its owner
+/// should be warned in case a better copy exists. Corruption is not detectable in every format.
 pub fn damage(file: &[u8]) -> Option<ImageError> {
     let format = Format::of(file)?;
     let found = match format {
         Format::Heic | Format::Avif | Format::Cr3 => boxes(file, format),
-        // A JPEG XL file without boxes is a bare stream, in which damage cannot be seen.
+        // A JPEG XL file without boxes is a bare codestream, which cannot be checked.
         Format::JpegXl if file[0] == 0 => boxes(file, format),
         Format::Bmp => bmp(file),
         _ => probe(file, &Limits { pixels: u64::MAX, side: u32::MAX, ..Limits::default() }).map(|_| ()),
@@ -62,12 +61,12 @@ pub fn damage(file: &[u8]) -> Option<ImageError> {
     found.err().filter(|error| matches!(error, ImageError::Truncated { .. } | ImageError::Damaged { .. }))
 }
 
-/// Checks that an ISO base media file does not end within one of its boxes.
+/// Checks that an ISO base media file does not end in the middle of a box.
 fn boxes(file: &[u8], format: Format) -> Result<(), ImageError> {
     let mut rest = file;
     while let Some((length, behind)) = rest.split_first_chunk() {
         let length = match (u32::from_be_bytes(*length), behind.get(4..).and_then(<[u8]>::first_chunk)) {
-            // A length of 0 means that the last box goes up to the end of the file.
+            // A length of 0 means that the box extends to the end of the file.
             (0, _) => return Ok(()),
             (1, Some(long)) => u64::from_be_bytes(*long),
             (length, _) => u64::from(length),
@@ -78,7 +77,7 @@ fn boxes(file: &[u8], format: Format) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// Checks that a bitmap is as long as its header says.
+/// Checks that a bitmap is at least as long as its header declares.
 fn bmp(file: &[u8]) -> Result<(), ImageError> {
     let announced = file.get(2..6).and_then(<[u8]>::first_chunk).map_or(0, |length| u32::from_le_bytes(*length));
     if announced as usize > file.len() { Err(ImageError::Truncated { format: Format::Bmp }) } else { Ok(()) }
@@ -150,7 +149,7 @@ fn jpeg(file: &[u8], limits: &Limits) -> Result<Probe, ImageError> {
                 continue;
             }
             [0xff, marker] => *marker,
-            // Readers skip any number of stray bytes, the decoder only one.
+            // Viewers skip any number of stray bytes, but this crate's decoder skips only one.
             _ if !has_stray_byte => {
                 has_stray_byte = true;
                 at += 1;
@@ -187,7 +186,7 @@ fn jpeg(file: &[u8], limits: &Limits) -> Result<Probe, ImageError> {
             0xda => {
                 let (probe, components) =
                     frame.ok_or_else(|| damaged(Format::Jpeg, "its scan comes before its header"))?;
-                // If each colour has a scan of its own, the decoder mixes the colours up, unless the picture is progressive.
+                // The decoder mixes up components in non-progressive images that have a separate scan per component.
                 if !probe.interlaced && body.first().is_some_and(|&scanned| scanned < components) {
                     return Err(ImageError::UnusualJpeg);
                 }
@@ -205,9 +204,9 @@ fn jpeg(file: &[u8], limits: &Limits) -> Result<Probe, ImageError> {
     }
 }
 
-/// Whether the decoder supports the sampling of the colours; otherwise it would get them wrong. Three bytes describe each colour: its
-/// number, its sampling (half a byte across, half a byte down) and its table. Sampling must be in powers of two, and none finer than that
-/// of the first colour, which is brightness.
+/// Returns whether the decoder handles this chroma subsampling correctly. Each component has three bytes: its ID, its
+/// horizontal and vertical sampling factors (one nibble each), and its table. Factors must be powers of two, and must
+/// not exceed those of the first (luma) component.
 fn has_supported_sampling(colours: &[[u8; 3]]) -> bool {
     let sampling = |colour: &[u8; 3]| (colour[1] >> 4, colour[1] & 15);
     let finest = colours.first().map_or((0, 0), sampling);

@@ -1,5 +1,5 @@
-//! A smaller copy of a photograph, for people who only want to look at it. It has no place where it was taken, nor anything else that a camera
-//! writes beside the picture, but for the colour profile.
+//! Downscaled copies and previews of photos, for viewing only. All metadata except the color profile is stripped,
+//! including the GPS location.
 
 use image::codecs::jpeg::JpegEncoder;
 use image::imageops::FilterType;
@@ -12,25 +12,25 @@ use crate::error::ImageError;
 use crate::limits::Limits;
 use crate::probe::probe;
 
-/// The longer side of the copy, in pixels: more than most screens show.
+/// Maximum width or height of a downscaled copy, in pixels. Larger than most screens.
 pub const SIDE: u32 = 2560;
 
-/// The quality of the copy, up to 100.
+/// JPEG quality of a downscaled copy, out of 100.
 const QUALITY: u8 = 85;
 const PREVIEW_QUALITY: u8 = 70;
 
-/// How much a preview shows.
+/// The level of detail in a preview.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Preview {
-    /// Only light and colours.
+    /// Shows only brightness and colors.
     Blurred,
-    /// What is in the picture.
+    /// Shows recognizable content.
     Sharp,
 }
 
 impl Preview {
-    /// The longer side, in pixels.
+    /// Returns the maximum width or height, in pixels.
     const fn side(self) -> u32 {
         match self {
             Preview::Blurred => 16,
@@ -39,18 +39,18 @@ impl Preview {
     }
 }
 
-/// Makes the copy, a JPEG. Returns none for a picture that moves, or that this program does not decode, such as HEIC.
+/// Creates a downscaled JPEG copy. Returns `None` for animations and for formats that cannot be decoded, such as HEIC.
 ///
 /// # Errors
-/// The picture is damaged, or over the limits.
+/// Fails if the image is corrupt or exceeds the limits.
 pub fn smaller(file: &[u8], limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
     copy(file, SIDE, QUALITY, limits)
 }
 
-/// Makes a preview, a JPEG. Returns none as [`smaller`] does.
+/// Creates a JPEG preview. Returns `None` in the same cases as [`smaller`].
 ///
 /// # Errors
-/// As there.
+/// Fails if the image is corrupt or exceeds the limits.
 pub fn preview(file: &[u8], kind: Preview, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
     copy(file, kind.side(), PREVIEW_QUALITY, limits)
 }
@@ -80,14 +80,14 @@ fn copy(file: &[u8], side: u32, quality: u8, limits: &Limits) -> Result<Option<V
     let mut copy = Vec::new();
     let mut encoder = JpegEncoder::new_with_quality(&mut copy, quality);
     if let Some(profile) = info.icc_profile.filter(|_| side == SIDE) {
-        // Without the profile the colours are only less exact, so previews have none.
+        // Omitting the profile only reduces color accuracy, so previews do without it.
         let _ = encoder.set_icc_profile(profile.into_owned());
     }
     picture.write_with_encoder(encoder).map_err(|error| damaged(probed.format, &error))?;
     Ok(Some(copy))
 }
 
-/// The picture on a white ground, because a JPEG has no transparent pixels.
+/// Composites the image onto a white background, because JPEG has no transparency.
 fn on_white(picture: &RgbaImage) -> DynamicImage {
     let mix = |sample: u8, alpha: u8| {
         let (sample, alpha) = (u16::from(sample), u16::from(alpha));

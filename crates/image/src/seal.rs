@@ -1,4 +1,4 @@
-//! Sealing: the original's bytes, encrypted and hidden in a cover.
+//! Sealing: encrypts the original file and embeds it in a cover image.
 
 use aws_lc_rs::aead::Aad;
 use image_cloud_base::protocol::job::SealForm;
@@ -14,42 +14,42 @@ use crate::header::{DataKey, Header, LONGEST_NAME, TAG_BYTES, Terms, Wrap};
 use crate::keys::{ClusterId, ClusterKey, ImageNonce};
 use crate::limits::Limits;
 
-/// The secret and the random values of a seal. The node that seals draws nonce and data key anew for each seal.
+/// The key material for sealing one image. The sealing node generates a new nonce and data key for each image.
 #[derive(Clone, Debug)]
 pub struct SealKeys {
-    /// The cluster's key.
+    /// The current cluster key.
     pub cluster_key: ClusterKey,
-    /// The cluster's ledger.
+    /// The ID of the cluster's ledger.
     pub cluster_id: ClusterId,
-    /// 32 random bytes. They never come from a client, and are never used again.
+    /// 32 random bytes. Must never come from a client or be reused.
     pub image_nonce: ImageNonce,
     /// 32 random bytes.
     pub data_key: DataKey,
 }
 
-/// How a seal is made.
+/// Options for sealing an image.
 #[derive(Clone, Debug)]
 pub struct SealOptions {
-    /// The picture that everybody sees.
+    /// The visible cover image.
     pub cover: Cover,
-    /// How the file is written.
+    /// The output format.
     pub form: SealForm,
-    /// Who may open the seal.
+    /// The access terms.
     pub terms: Terms,
 }
 
 impl Default for SealOptions {
-    /// No owner, compact form, and the Access Denied banner.
+    /// No owner, the compact format and the Access Denied banner.
     fn default() -> Self {
         SealOptions { cover: Cover::access_denied(), form: SealForm::Compact, terms: Terms::default() }
     }
 }
 
-/// Seals a picture: returns a PNG that shows the cover. The original's bytes are not decoded and come back bit for bit, even if it is
-/// [damaged](crate::damage). The seal keeps only the last component of `name`.
+/// Seals an image, returning a PNG that shows the cover. The original is not decoded, and unseals bit for bit even if
+/// it is [corrupt](crate::damage). Only the last path component of `name` is stored.
 ///
 /// # Errors
-/// [`ImageError::NotAnImage`], [`ImageError::TooLarge`], [`ImageError::TooManyPixels`] (of the sealed picture),
+/// [`ImageError::NotAnImage`], [`ImageError::TooLarge`], [`ImageError::TooManyPixels`] (for the sealed image),
 /// [`ImageError::NameTooLong`], [`ImageError::TooManyRights`].
 pub fn seal(
     original: &[u8],
@@ -76,12 +76,12 @@ pub fn seal(
     seal_under(original, &header, &keys.data_key, options, limits, scratch)
 }
 
-/// The second half of sealing, which needs no cluster key: encrypts `original` under a finished header and writes the picture.
-/// `options.terms` are ignored, because the header already has the terms.
+/// Encrypts `original` under an existing header and writes the sealed image. This step needs no cluster key.
+/// `options.terms` is ignored, because the header already contains the terms.
 ///
 /// # Errors
-/// [`ImageError::TooLarge`], [`ImageError::TooManyPixels`]; [`ImageError::Tampered`] if the header is for an original of another
-/// length.
+/// [`ImageError::TooLarge`], [`ImageError::TooManyPixels`], or [`ImageError::Tampered`] if the header specifies a
+/// different payload length.
 pub fn seal_under(
     original: &[u8],
     header: &Header,
@@ -108,20 +108,20 @@ pub fn seal_under(
     Ok(file)
 }
 
-/// Encrypts `original` under a finished header, for readers that need no PNG: header, encrypted original and tag.
+/// Encrypts `original` under an existing header, without the PNG container. Returns the header, ciphertext and tag.
 pub fn without_cover(original: &[u8], header: &Header, data_key: &DataKey) -> Vec<u8> {
     let mut data = vec![0; header.as_bytes().len() + original.len() + TAG_BYTES];
     encrypt(original, header, data_key, &mut data);
     data
 }
 
-/// The most memory that [`seal()`] will take, in bytes, without the original and the banner.
+/// Returns an upper bound on the memory that [`seal()`] needs, in bytes, excluding the original and the banner.
 pub fn sealing_bytes(original_bytes: u64) -> u64 {
-    // The encrypted data, its samples, which take twice as much, and 1 MiB for the header and the last row.
+    // The ciphertext, its samples at twice that size, and 1 MiB for the header and the last row.
     3 * original_bytes + (1 << 20)
 }
 
-/// Fills the data area: header, encrypted original, tag, zeros.
+/// Fills the data area with the header, ciphertext, tag and zero padding.
 fn encrypt(original: &[u8], header: &Header, data_key: &DataKey, data: &mut [u8]) {
     let (head, rest) = data.split_at_mut(header.as_bytes().len());
     let (encrypted, rest) = rest.split_at_mut(original.len());
@@ -133,8 +133,8 @@ fn encrypt(original: &[u8], header: &Header, data_key: &DataKey, data: &mut [u8]
     padding.fill(0);
 }
 
-/// The name to store in a header or to display: the last component of a path, without control or text direction characters. Use
-/// [`safe_file_name`](crate::safe_file_name) to create a file.
+/// Sanitizes a name for storage in a header or for display: returns the last path component, without control or
+/// bidirectional characters. Use [`safe_file_name`](crate::safe_file_name) when creating a file.
 pub fn file_name(name: &str) -> String {
     let clean = base_name(name);
     if clean.chars().all(|letter| letter == '.') { "image".to_owned() } else { clean }

@@ -1,7 +1,7 @@
-//! Makes pictures that resemble photographs, for the demo. The same seed always gives the same pictures.
+//! Generates photo-like test images for the demo. The output is deterministic for a given seed.
 //!
-//! Such a picture consists of smooth gradients, shapes with soft edges and a little noise. Without the noise a PNG would shrink to a
-//! hundredth, and a run of the demo would measure nothing.
+//! Each image combines smooth gradients, soft-edged shapes and slight noise. Without the noise, a PNG would compress to
+//! about 1% of its size, and the demo's measurements would be meaningless.
 
 use std::io::Cursor;
 
@@ -12,21 +12,21 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use crate::Format;
 
-/// The encoder failed, which only a fault of the program can cause.
+/// An encoder failure, which indicates a bug.
 pub use image::ImageError as EncodingError;
 
-/// A picture file.
+/// A generated image file.
 #[derive(Clone, Debug)]
 pub struct Photograph {
     /// JPEG or PNG.
     pub format: Format,
     /// Width and height in pixels.
     pub size: (u32, u32),
-    /// The file.
+    /// The encoded file.
     pub bytes: Vec<u8>,
 }
 
-/// Formats and sizes that phones, screens and web pages produce.
+/// Typical formats and sizes from phones, screens and web pages.
 const FORMATS_AND_SIZES: [(Format, u32, u32); 8] = [
     (Format::Jpeg, 640, 480),
     (Format::Png, 640, 480),
@@ -38,10 +38,7 @@ const FORMATS_AND_SIZES: [(Format, u32, u32); 8] = [
     (Format::Jpeg, 1920, 1080),
 ];
 
-/// Makes the eight pictures of a seed.
-///
-/// # Errors
-/// [`EncodingError`].
+/// Generates eight images from a seed.
 pub fn photographs(seed: u64) -> Result<Vec<Photograph>, EncodingError> {
     let mut generator = Xoshiro256PlusPlus::seed_from_u64(seed);
     let make = |(format, width, height)| {
@@ -56,7 +53,7 @@ pub fn photographs(seed: u64) -> Result<Vec<Photograph>, EncodingError> {
     FORMATS_AND_SIZES.into_iter().map(make).collect()
 }
 
-/// A disc with a soft edge. In the picture it looks like a hill, a sun or a face.
+/// A soft-edged disc, standing in for a hill, a sun or a face.
 struct Disc {
     x: f32,
     y: f32,
@@ -103,7 +100,7 @@ fn paint(width: u32, height: u32, generator: &mut Xoshiro256PlusPlus) -> RgbImag
         }
         for disc in &discs {
             let distance = ((x - disc.x).powi(2) + (y - disc.y).powi(2)).sqrt();
-            // A disc is solid inside, and fades out at its edge over a fiftieth of the picture's height.
+            // A disc is solid inside, and its edge fades over 2% of the image height.
             let cover = ((disc.radius - distance) / (height_f / 50.0)).clamp(0.0, 1.0) * 0.85;
             if cover > 0.0 {
                 for (value, colour) in pixel.iter_mut().zip(disc.colour) {
@@ -111,7 +108,7 @@ fn paint(width: u32, height: u32, generator: &mut Xoshiro256PlusPlus) -> RgbImag
                 }
             }
         }
-        // The noise of a sensor: between −5 and 5, and mostly near 0, because two random numbers are added.
+        // Sensor noise in the range −5 to 5. Summing two uniform values concentrates it near 0.
         let brightness = (f32::from(grain & 15) + f32::from(grain >> 4)) / 3.0 - 5.0;
         pixels.extend(pixel.map(|value| (value + brightness).round().clamp(0.0, 255.0) as u8));
     }

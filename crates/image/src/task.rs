@@ -1,26 +1,26 @@
-//! What a node can do with a picture.
+//! The image operations that a node can perform.
 
 use image_cloud_base::protocol::job::{Label, SealForm};
 
 use crate::header::Terms;
 
-/// What is to be done with the image.
+/// An image operation and its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Seal it.
+    /// Seals the image.
     Seal {
-        /// How the result is written.
+        /// The output format.
         form: SealForm,
-        /// The file's name, kept inside the seal.
+        /// The file name to store in the wrap.
         name: String,
-        /// Who may open the seal.
+        /// The access terms.
         terms: Terms,
     },
-    /// Label it.
+    /// Labels the image.
     Label {
-        /// What the label says.
+        /// The label to embed.
         label: Label,
-        /// How the result is written.
+        /// The output format.
         form: SealForm,
     },
 }

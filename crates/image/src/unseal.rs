@@ -1,4 +1,4 @@
-//! Opens sealed files, and reads the parts of them that need no key.
+//! Unseals images, and reads the parts of a sealed file that need no key.
 
 use aws_lc_rs::aead::Aad;
 use image_cloud_base::protocol::job::SealForm;
@@ -15,7 +15,7 @@ use crate::limits::Limits;
 use crate::png::{Chunks, SIGNATURE};
 use crate::seal::file_name;
 
-/// The content of an opened seal.
+/// The contents of an unsealed image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsealed {
     /// The original, bit for bit.
@@ -24,39 +24,40 @@ pub struct Unsealed {
     pub name: String,
     /// The original's media type.
     pub media_type: String,
-    /// Who may open the seal.
+    /// The access terms.
     pub terms: Terms,
 }
 
-/// What can be read from a sealed file without a key.
+/// The properties of a sealed file that are readable without a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Inspection {
     /// The public part of the header.
     #[serde(flatten)]
     pub public: PublicPart,
-    /// How the file is written; none if other software has rewritten it.
+    /// The data encoding, or `None` if other software re-encoded the file.
     pub form: Option<SealForm>,
-    /// Width of the picture in pixels.
+    /// Image width, in pixels.
     pub width: u32,
-    /// Height of the picture in pixels.
+    /// Image height, in pixels.
     pub height: u32,
-    /// Rows of the banner.
+    /// Banner height, in rows.
     pub banner_rows: u32,
 }
 
-/// Opens a seal with the cluster's key.
+/// Unseals an image with the cluster key.
 ///
 /// # Errors
 /// [`ImageError::NotSealed`], [`ImageError::ChangedCopy`], [`ImageError::WrongVersion`], [`ImageError::WrongKey`],
-/// [`ImageError::Tampered`], [`ImageError::Damaged`], [`ImageError::Truncated`], [`ImageError::TooLarge`], [`ImageError::TooManyPixels`].
+/// [`ImageError::Tampered`], [`ImageError::Damaged`], [`ImageError::Truncated`], [`ImageError::TooLarge`],
+/// [`ImageError::TooManyPixels`].
 pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<Unsealed, ImageError> {
     unseal_as(png, limits, |header| header.open(cluster_key))
 }
 
-/// Opens a seal with the key of the ring that its header names.
+/// Unseals an image with the key from `keys` that its header identifies.
 ///
 /// # Errors
-/// As [`unseal`], and [`ImageError::RetiredKey`].
+/// Same as [`unseal`], plus [`ImageError::RetiredKey`].
 pub fn unseal_under(png: &[u8], keys: &KeyRing, limits: &Limits) -> Result<Unsealed, ImageError> {
     unseal_as(png, limits, |header| keys.open(header))
 }
@@ -72,36 +73,36 @@ fn unseal_as(
     Ok(Unsealed { original, name: file_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
 }
 
-/// Opens a seal with its data key, which a node gives to a reader.
+/// Unseals an image with its data key, as released by a node to a recipient.
 ///
 /// # Errors
-/// As [`unseal`], without those about the wrap.
+/// Same as [`unseal`], except for wrap errors.
 pub fn unseal_with(png: &[u8], data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
     SealedFile::find(png, limits)?.open(data_key, limits)
 }
 
-/// The whole header of a sealed file. A reader sends it to a node to ask for the data key.
+/// Reads the header of a sealed file. A recipient sends it to a node to request the data key.
 ///
 /// # Errors
-/// As [`unseal`], without those that only a key can reveal.
+/// Same as [`unseal`], except for errors that require a key to detect.
 pub fn header_of(png: &[u8], limits: &Limits) -> Result<Header, ImageError> {
     Ok(SealedFile::find(png, limits)?.header)
 }
 
-/// Whether the beginning of a file shows that our own writer made it as a sealed picture; 64 bytes are enough. This looks for a chunk of
-/// our own, which other software leaves out when it rewrites a copy.
+/// Returns whether a file prefix belongs to a sealed image from this crate's writer. 64 bytes are enough. Looks for the
+/// private layout chunk, which other software drops when re-encoding.
 pub fn begins_locked(beginning: &[u8]) -> bool {
     beginning.starts_with(&SIGNATURE) && Chunks::new(beginning).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
 }
 
-/// Checks that a sealed file is whole, as far as that can be seen without its key. Callers do this first, so that no view is spent on a
-/// damaged copy.
+/// Checks a sealed file's integrity as far as possible without a key. Call this first, to avoid spending a view on a
+/// corrupt copy.
 ///
 /// # Errors
-/// As [`header_of`]; [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
+/// Same as [`header_of`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
 pub fn check_whole(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
     let SealedFile { container, header, .. } = SealedFile::find(png, limits)?;
-    // If other software has rewritten the file, it has also computed new check sums, so they prove nothing.
+    // A re-encoded file has recomputed checksums, so they prove nothing.
     if container.form.is_some() && !is_intact(png) {
         return Err(altered("payload", false));
     }
@@ -109,10 +110,10 @@ pub fn check_whole(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
     if data_bytes > container.layout.data_bytes() { Err(ImageError::Tampered { part: "length" }) } else { Ok(()) }
 }
 
-/// Reads what a sealed file reveals without a key.
+/// Reads the public properties of a sealed file.
 ///
 /// # Errors
-/// As [`header_of`].
+/// Same as [`header_of`].
 pub fn inspect(png: &[u8], limits: &Limits) -> Result<Inspection, ImageError> {
     let SealedFile { container, header, .. } = SealedFile::find(png, limits)?;
     Ok(Inspection {
@@ -124,17 +125,17 @@ pub fn inspect(png: &[u8], limits: &Limits) -> Result<Inspection, ImageError> {
     })
 }
 
-/// A sealed file whose header was found.
+/// A sealed file with its header parsed.
 struct SealedFile<'a> {
     png: &'a [u8],
     container: Container<'a>,
     header: Header,
-    /// The first bytes of the data: the header, and perhaps the beginning of the payload.
+    /// The data read so far: the header, and possibly the start of the payload.
     beginning: Vec<u8>,
 }
 
 impl<'a> SealedFile<'a> {
-    /// Finds the header: directly if our own writer made the file, else by decoding the whole picture.
+    /// Parses the header, using the fast path for files from this crate's writer and a full decode otherwise.
     fn find(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
         limits.check_sealed(png.len() as u64)?;
         if let Some(container) = Container::direct(png, limits)
@@ -154,7 +155,7 @@ impl<'a> SealedFile<'a> {
         }
     }
 
-    /// Reads the header in a container. None if the segments with the header are not as our own writer makes them.
+    /// Reads the header from a container. Returns `None` if the header's segments are not in the native format.
     fn read(png: &'a [u8], container: Container<'a>, limits: &Limits) -> Option<Result<Self, ImageError>> {
         let mut beginning = container.beginning(PUBLIC_BYTES)?;
         let public = match PublicPart::read(&beginning, limits) {
@@ -171,7 +172,7 @@ impl<'a> SealedFile<'a> {
         Some(Header::read(&beginning, limits).map(|header| SealedFile { png, container, header, beginning }))
     }
 
-    /// If the file does not authenticate, the check sums decide which error to report: damage if one is wrong, else an alteration.
+    /// Classifies an authentication failure: corruption if a checksum is wrong, and tampering otherwise.
     fn tell_damage_from_alteration<T>(&self, result: Result<T, ImageError>) -> Result<T, ImageError> {
         match result {
             Err(ImageError::Tampered { part }) => {
@@ -187,7 +188,8 @@ impl<'a> SealedFile<'a> {
         let length = header.public.payload_bytes as usize + TAG_BYTES;
         let skip = header.as_bytes().len();
         let Some(mut payload) = container.payload(&beginning, skip, length) else {
-            // Our own writer did not make one of the segments. The general decoder reads it, or says what is wrong with it.
+            // A segment is not in the native format. Fall back to the general decoder, which either reads it or reports
+            // the error.
             return if was_decoded {
                 Err(ImageError::Tampered { part: "length" })
             } else {
@@ -206,7 +208,7 @@ impl<'a> SealedFile<'a> {
     }
 }
 
-/// The error for a file that does not authenticate: if its check sums are wrong, the file is damaged, else somebody has altered it.
+/// Returns the error for an authentication failure: tampering if the checksums are valid, and corruption otherwise.
 fn altered(part: &'static str, is_intact: bool) -> ImageError {
     if is_intact {
         ImageError::Tampered { part }

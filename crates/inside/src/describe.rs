@@ -1,4 +1,4 @@
-//! What the nodes say to one another, in words for people.
+//! Human-readable descriptions of node-to-node messages.
 
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::{Campaign, ElectionMessage, Finding};
@@ -8,23 +8,23 @@ use image_cloud_node::raft::types::LogId;
 use serde::Serialize;
 use sim::raft_cluster::Content;
 
-/// Whose message it is.
+/// The protocol that a message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
-    /// Who should lead.
+    /// Leader nomination.
     Bully,
-    /// Votes and the log.
+    /// Voting and log replication.
     Raft,
 }
 
-/// A message in words.
+/// Display text for a message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Said {
     pub part: Part,
-    /// The words themselves.
+    /// A one-line summary.
     pub text: String,
-    /// Why the node says that, or what it means.
+    /// Why the message is sent, or what it means.
     pub why: String,
 }
 
@@ -38,7 +38,8 @@ impl Said {
     }
 }
 
-/// Puts a message into words. `freezes_loads` says whether a node names the same load to all who ask in an election. Heartbeats and the like are `None`: they would hide what matters.
+/// Describes a message, or returns `None` for heartbeats and other background traffic that would clutter the trace.
+/// `freezes_loads` indicates whether a node reports the same load to every caller within an election.
 pub fn said(content: &Content, from: u16, to: u16, freezes_loads: bool) -> Option<Said> {
     match content {
         Content::Heartbeat(_) | Content::StateSync => None,

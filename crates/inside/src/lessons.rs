@@ -1,46 +1,46 @@
-//! The lessons: each is a run, with questions at some of its steps and changes that are worth trying.
+//! Lesson definitions. Each lesson is a simulation run with quiz questions at some steps and suggested experiments.
 
 use serde::Serialize;
 
 use crate::playback::{Kind, Run};
 use crate::script::{Act, Script, VERSION};
 
-/// A lesson with its run.
+/// A lesson and its recorded run.
 #[derive(Clone, Serialize)]
 pub struct Lesson {
-    /// Its name in the address and on the command line.
+    /// Identifier used in URLs and on the command line.
     pub id: &'static str,
     pub title: &'static str,
-    /// What it is about.
+    /// A short description.
     pub about: &'static str,
-    /// The name of its first run.
+    /// Display name of the initial run.
     pub name: &'static str,
     pub run: Run,
     pub questions: Vec<Question>,
     pub tries: Vec<Try>,
 }
 
-/// A question that the reader answers before going on.
+/// A quiz question that the user answers before continuing.
 #[derive(Clone, Serialize)]
 pub struct Question {
-    /// The step after which it is asked.
+    /// Index of the step after which the question is shown.
     pub at: usize,
     pub text: &'static str,
     pub answers: &'static [&'static str],
     pub right: usize,
-    /// What there is to say when it is answered.
+    /// Explanation shown once the question is answered.
     pub then: &'static str,
 }
 
-/// A change of the run that shows something.
+/// A suggested variation of the lesson's run.
 #[derive(Clone, Serialize)]
 pub struct Try {
-    /// The step at which it is offered.
+    /// Index of the step at which the experiment is offered.
     pub at: usize,
     pub button: &'static str,
-    /// The name of the run that comes of it.
+    /// Display name of the resulting run.
     pub name: &'static str,
-    /// What there is to see in it.
+    /// Description of the resulting run.
     pub about: &'static str,
     pub run: Run,
 }
@@ -59,7 +59,8 @@ fn script(ms: u64, acts: &[Act]) -> Script {
     }
 }
 
-/// Returns the first step of this kind with this text. The runs are always the same, and tests build all lessons, so none is missing.
+/// Returns the index of the first step of `kind` that contains `text`. Runs are deterministic and the tests build every
+/// lesson, so the step always exists.
 fn step(run: &Run, kind: Kind, text: &str) -> usize {
     let found = run.steps.iter().position(|step| step.kind == kind && step.text.contains(text));
     found.unwrap_or_else(|| panic!("no {kind:?} {text:?} in {:#?}", run.steps))
@@ -69,7 +70,7 @@ fn play(script: Script) -> Run {
     crate::playback::play(script).expect("the runs of the lessons are tested")
 }
 
-/// All lessons, played anew.
+/// Simulates and returns all lessons.
 pub fn all() -> Vec<Lesson> {
     vec![election(), votes(), log()]
 }
@@ -197,7 +198,7 @@ fn log() -> Lesson {
 
 #[cfg(test)]
 mod tests {
-    /// `demo lesson inside` brings the lessons along as a file. It must show what the rules do today.
+    /// `demo lesson inside` embeds the lessons as a generated file, which must match the current election rules.
     #[test]
     fn the_saved_lessons_are_those_of_today() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/demo/src/lesson/inside.html");

@@ -1,7 +1,8 @@
-//! `cargo run -p inside`: elections of simulated nodes in a browser, message by message.
+//! `cargo run -p inside`: an election visualizer that steps through a simulated cluster in the browser, message by
+//! message.
 //!
-//! The rules of the election and Raft are those of real nodes. Network, disk and clock are simulated (`crates/sim`), so that they can be
-//! stopped, and a message can be lost on purpose.
+//! It runs the production election and Raft code. The network, disk and clock are simulated (`crates/sim`), so time can
+//! be paused and individual messages can be dropped.
 
 mod describe;
 mod lessons;
@@ -14,7 +15,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Steps through elections of simulated nodes, message by message, in a browser
+/// Step through a simulated election in a browser, message by message
 #[derive(Parser)]
 #[command(
     name = "inside",
@@ -25,10 +26,10 @@ Examples:
   cargo run -p inside -- --write lessons.html     one file, for people without this program"
 )]
 struct Arguments {
-    /// The port of the page, or the next free one
+    /// Port to listen on; if it is in use, the next free port is chosen
     #[arg(long, default_value_t = 7020)]
     port: u16,
-    /// Write the lessons into this file instead; any browser opens it
+    /// Write the lessons to a standalone HTML file instead of serving them
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! The page: served by this program, or written into one file that needs no program.
+//! The visualizer's web page, either served over HTTP or exported as a standalone file.
 
 use std::io;
 
@@ -13,10 +13,10 @@ const HTML: &str = include_str!("page/page.html");
 const STYLE: &str = concat!(include_str!("../../client/src/web/common.css"), include_str!("page/style.css"));
 const SCRIPT: &str = concat!(include_str!("../../client/src/web/common.js"), include_str!("page/script.js"));
 
-/// Serves the page on loopback until dropped.
+/// Serves the page on loopback until the returned handle is dropped.
 ///
 /// # Errors
-/// No port is free.
+/// Fails if no port is available.
 pub fn open(port: u16) -> io::Result<Page> {
     Page::open(port, Files { html: HTML, style: STYLE, script: SCRIPT }, |api| {
         api.route("/lessons", web::get().to(async || HttpResponse::Ok().json(lessons::all())))
@@ -31,12 +31,12 @@ async fn run(script: String) -> HttpResponse {
     }
 }
 
-/// The page with all lessons, in one file.
+/// Renders the page and all lessons as one self-contained HTML document.
 ///
 /// # Errors
-/// The lessons cannot be written as JSON.
+/// Fails if the lessons cannot be serialized to JSON.
 pub fn saved() -> serde_json::Result<String> {
-    // In a script element only `</` could end it.
+    // Escape `</`, the only sequence that could close the script element early.
     let lessons = serde_json::to_string(&lessons::all())?.replace("</", "<\\/");
     let style = format!("<style>\n{STYLE}</style>");
     let script = format!(

@@ -1,4 +1,5 @@
-//! Plays a script with the product's own rules, and records each step: who said what to whom, and what every node knew then.
+//! Runs a script against the production election and Raft code, recording each message and event along with every
+//! node's state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,10 +20,9 @@ use sim::raft_cluster::{Message, Post, World};
 use crate::describe::{self, Part, Said};
 use crate::script::{Act, NODES, Script};
 
-/// The most steps that are recorded.
 const MOST_STEPS: usize = 400;
 
-/// A run that was played.
+/// A completed simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Run {
     pub script: Script,
@@ -30,23 +30,23 @@ pub struct Run {
     pub outcome: Outcome,
 }
 
-/// What came of a run, in one sentence.
+/// A one-line summary of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Outcome {
     pub text: String,
-    /// Whether users would have suffered from it.
+    /// Whether the outcome would have affected users.
     pub is_bad: bool,
 }
 
-/// One thing that happened.
+/// One recorded event.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Step {
-    /// Microseconds from the beginning.
+    /// Microseconds since the start of the run.
     pub at: u64,
     pub kind: Kind,
-    /// Where it happened.
+    /// The node on which the event occurred.
     pub node: u16,
-    /// The other node, if it is about a message, and the number of that message.
+    /// For message events, the peer node and the message number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<(u16, u64)>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -54,7 +54,7 @@ pub struct Step {
     pub text: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub why: String,
-    /// The nodes after it, if one of them is not as it was.
+    /// Node states after this step. Empty if unchanged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<Seen>,
 }
@@ -62,37 +62,37 @@ pub struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// A message sets out.
+    /// A message was sent.
     Sent,
-    /// It is there.
+    /// A message was delivered.
     Arrived,
-    /// A message sets out, and gets lost.
+    /// A message was sent and dropped.
     Lost,
-    /// Its receiver has died meanwhile.
+    /// The receiver crashed while the message was in flight.
     Nobody,
-    /// A node has found something out, or has done something.
+    /// A local event on a node.
     Did,
-    /// The reader has done something.
+    /// A user action.
     Act,
 }
 
-/// A node at one moment.
+/// A node's state at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Seen {
     pub is_up: bool,
     pub is_cut_off: bool,
     pub load: f64,
-    /// For whom it has voted last, and in which term.
+    /// The candidate and term of the node's latest vote.
     pub vote: Option<(u16, u64)>,
-    /// The term in which the node itself leads.
+    /// The term in which the node is the leader, if any.
     pub leads: Option<u64>,
-    /// Whom it follows, and in which term.
+    /// The leader that the node follows, and its term.
     pub follows: Option<(u16, u64)>,
-    /// What it is doing in an election.
+    /// The election phase, as display text.
     pub phase: &'static str,
-    /// The terms of the entries in its log.
+    /// The term of each log entry.
     pub log: Vec<u64>,
-    /// How many of them it knows to be committed.
+    /// Number of entries that the node knows to be committed.
     pub committed: u64,
 }
 
@@ -104,11 +104,11 @@ struct Recorder {
 
 #[derive(Default)]
 struct Record {
-    /// When the run began. Nothing is recorded before.
+    /// Start time of the run. Earlier events are not recorded.
     begun: Option<u64>,
     steps: Vec<Step>,
     last_seen: Vec<Seen>,
-    /// The recorded messages by the numbers of the simulation, which counts heartbeats, too.
+    /// Maps simulator message numbers, which also count heartbeats, to displayed numbers.
     numbers: BTreeMap<u64, u64>,
 }
 
@@ -137,7 +137,7 @@ impl Recorder {
         (1..=NODES).find(|node| *node != me) == Some(peer.0)
     }
 
-    /// Notes what a node has found out or done, if it is worth a step.
+    /// Records a core effect as a step, unless it is too minor to display.
     fn hear(&self, index: usize, effect: &Effect) {
         use election::Effect as Election;
         let me = index as u16 + 1;
@@ -153,7 +153,7 @@ impl Recorder {
                 "needs no votes here".to_owned(),
                 "It ranks first by the answers, and in this run that is enough.".to_owned(),
             ),
-            // It says so to each of the others: once is enough.
+            // The announcement goes to every peer; record it only once.
             Effect::Election(Election::Send { to, message: ElectionMessage::Coordinator { leadership, .. } })
                 if Self::is_first_peer(me, *to) =>
             {
@@ -182,11 +182,11 @@ impl Recorder {
 impl Post for Recorder {
     fn send(&self, message: &Message) -> Option<Duration> {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
-        // Each link has its own length, so that no two things happen at the same moment.
+        // Give each link a distinct latency so that no two events are simultaneous.
         let time = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
         let is_there = self.stage.get().is_some_and(|stage| stage.look(message.to, |_| ()).is_some());
         let said = describe::said(&message.content, from, to, self.script.same_loads);
-        // To a dead node there is no connection, so nothing is sent.
+        // There is no connection to a crashed node, so nothing is sent.
         let Some(Said { part, text, why }) = said.filter(|_| is_there) else { return Some(time) };
         let number = {
             let mut record = self.record();
@@ -248,12 +248,12 @@ fn seen(stage: &Stage, index: usize) -> Seen {
     }
 }
 
-/// Plays a script to its end.
+/// Runs a script to completion.
 ///
 /// # Errors
-/// The simulation has failed, which is a bug.
+/// Fails if the simulation panics, which indicates a bug.
 pub fn play(script: Script) -> Result<Run, String> {
-    // On a thread of its own: the simulated runtime does not work inside another one.
+    // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
     let playing = std::thread::spawn(move || play_here(script)).join();
     playing.map_err(|_| "The simulation has failed at this run: this is a bug, and the terminal says more.".to_owned())
 }
@@ -265,7 +265,7 @@ fn play_here(script: Script) -> Run {
     let broken = rules.into_iter().filter(|(holds, _)| !holds).map(|(_, rule)| rule).collect();
     let listener = recorder.clone();
     let stage = Stage::new(world, broken, Some(Arc::new(move |_, index, effect| listener.hear(index, effect))));
-    // Set once, a moment ago made.
+    // Cannot fail: the cell was just created.
     let _ = recorder.stage.set(stage.clone());
     SimRuntime::with_seed(script.seed).block_on(perform(&recorder, &stage));
     let steps = std::mem::take(&mut recorder.record().steps);
@@ -275,7 +275,7 @@ fn play_here(script: Script) -> Run {
 
 async fn perform(recorder: &Recorder, stage: &Stage) {
     for index in 0..usize::from(NODES) {
-        // The first node leads at the beginning.
+        // Give node 1 the lowest load so that it is the initial leader.
         stage.set_load(index, index as f64, 0.0);
         stage.start(index).await;
     }
@@ -347,7 +347,7 @@ async fn do_it(recorder: &Recorder, stage: &Stage, act: Act, number: u64) {
     recorder.note(Kind::Act, node, None, None, text, String::new());
 }
 
-/// The nodes at each step.
+/// Pairs each step with the node states in effect after it.
 pub fn states(steps: &[Step]) -> impl Iterator<Item = (&Step, &[Seen])> {
     let mut last: &[Seen] = &[];
     steps.iter().map(move |step| {

@@ -1,11 +1,12 @@
-//! A run as data: who does what, and when. The same script gives the same run, so a run can be sent to others as one line of text.
+//! Simulation scripts: a run's parameters and timed actions. Runs are deterministic, so a script can be shared as one
+//! line of text.
 
 use serde::{Deserialize, Serialize};
 
-/// The version of the format. A run of another version might mean something else.
+/// Script format version. Scripts of other versions may have different semantics.
 pub const VERSION: u32 = 1;
 
-/// The nodes of a run.
+/// Number of nodes in a run.
 pub const NODES: u16 = 3;
 
 const LONGEST_MS: u64 = 3000;
@@ -13,7 +14,7 @@ const MOST_ACTS: usize = 40;
 const HIGHEST_LOAD: f64 = 100.0;
 const LATEST_BY_MS: u64 = 2000;
 
-/// What makes a run.
+/// The complete input of a simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Script {
@@ -21,44 +22,44 @@ pub struct Script {
     pub seed: u64,
     /// The load of each node, in jobs per worker.
     pub loads: Vec<f64>,
-    /// How long the run lasts, in milliseconds.
+    /// Duration of the run, in milliseconds.
     pub ms: u64,
-    /// Whether a leader needs votes. Without them a nominee leads at once: Bully alone.
+    /// Whether a leader must win a vote. If not, a nominee becomes the leader immediately, as in plain Bully.
     pub votes: bool,
-    /// Whether a node names the same load to all who ask in one election. Otherwise two nodes can be nominated.
+    /// Whether a node reports the same load to every caller within an election. If not, two nodes can be nominated.
     pub same_loads: bool,
     pub acts: Vec<Act>,
 }
 
-/// What the reader does. Times are in microseconds from the beginning.
+/// A user action. Times are in microseconds since the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Act {
-    /// The process ends at once.
+    /// Kills the node's process.
     Kill { node: u16, at: u64 },
-    /// The process is started again.
+    /// Restarts the node's process.
     Start { node: u16, at: u64 },
-    /// The node gets another load.
+    /// Sets the node's load.
     Load { node: u16, load: f64, at: u64 },
-    /// The node is asked to write an entry into the log.
+    /// Proposes a log entry on the node.
     Write { node: u16, at: u64 },
-    /// Nothing passes between the node and the others.
+    /// Partitions the node from all others.
     CutOff { node: u16, at: u64 },
-    /// All links work again.
+    /// Restores all network links.
     Heal { at: u64 },
-    /// The message with this number is lost.
+    /// Drops the message with this number.
     Lose { message: u64 },
-    /// The message with this number is late.
+    /// Delays the message with this number.
     Delay { message: u64, by_ms: u64 },
 }
 
 impl Act {
-    /// Whether the act is done at a moment, and not to a message.
+    /// Returns `true` if the action is scheduled for a time rather than applied to a message.
     pub const fn is_timed(&self) -> bool {
         !matches!(self, Act::Lose { .. } | Act::Delay { .. })
     }
 
-    /// When the act is done. Messages are lost and late when they are sent.
+    /// Returns the scheduled time, or 0 for message actions, which apply when the message is sent.
     pub const fn at(&self) -> u64 {
         match self {
             Act::Kill { at, .. }
@@ -73,10 +74,10 @@ impl Act {
 }
 
 impl Script {
-    /// Reads a script, as the page sends it or as somebody has pasted it.
+    /// Parses and validates a script sent by the page or pasted by the user.
     ///
     /// # Errors
-    /// One sentence that says what is wrong, and what to do.
+    /// Returns a user-facing message that describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Script, String> {
         let version = serde_json::from_str::<serde_json::Value>(text)
             .map_err(|_| "This is not a whole run: copy the line again, to its end.".to_owned())?

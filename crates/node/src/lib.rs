@@ -1,4 +1,4 @@
-//! One running node. The table of all layers stands at the head of the crate `image-cloud`.
+//! The runtime of a cluster node. See the `image-cloud` crate docs for an overview of all layers.
 
 #[macro_use(verbose)]
 extern crate image_cloud_base;

@@ -1,4 +1,5 @@
-//! Raises the cluster's [`Level`] once every member runs a program that knows the new one. In a new cluster that happens by itself.
+//! Raises the cluster version ([`Level`]) once every member runs a binary that supports it. New clusters do this
+//! automatically.
 
 use std::time::Duration;
 
@@ -13,28 +14,24 @@ use crate::raft::{Command, ProposeError, RaftNode};
 use crate::transport::framing::WireError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, Links};
 
-/// Pause before another attempt.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Why the level stays as it is.
+/// Failure to raise the cluster version.
 #[derive(Debug, Error)]
 pub enum NotRaised {
-    /// The node's program does not know the new level, so the cluster would shut the node out.
+    /// A member's binary does not support the new version, so raising it would lock the member out.
     #[error(
         "not yet: node {node} runs a release older than {level}. Replace its program, or remove the node: client members remove {node}"
     )]
     OldProgram { node: NodeId, level: Level },
-    /// The node did not answer, so its program is unknown.
+    /// A member did not respond, so its version is unknown.
     #[error("not yet: node {node} could not be asked ({error}). Start it, or remove it: client members remove {node}")]
     Unasked { node: NodeId, error: DialError },
     #[error(transparent)]
     NotCommitted(#[from] ProposeError),
 }
 
-/// As leader: raises the level to the newest that this program knows.
-///
-/// # Errors
-/// [`NotRaised`].
+/// Raises the cluster version to the newest one that this binary supports. Must be called on the leader.
 pub async fn raise_level(raft: &RaftNode, links: &Links) -> Result<Level, NotRaised> {
     let level = newest_level();
     if raft.level() >= level {
@@ -56,8 +53,8 @@ pub async fn raise_level(raft: &RaftNode, links: &Links) -> Result<Level, NotRai
     Ok(level)
 }
 
-/// As leader of a cluster that has just begun: raises the level, so that nobody has to do it by hand. Leaves it as it is if a node runs an
-/// older release.
+/// Raises the version of a newly bootstrapped cluster, so that no manual upgrade is needed. Runs on the leader, and
+/// does nothing if a member runs an older release.
 pub async fn begin_with_newest_level(raft: RaftNode, links: Links) {
     while raft.leads() {
         match raise_level(&raft, &links).await {
@@ -66,7 +63,7 @@ pub async fn begin_with_newest_level(raft: RaftNode, links: Links) {
                 log::warn!("node {}: the cluster begins like {}: {error}", raft.group().me().node, raft.level());
                 return;
             }
-            // Every member took part in the first start a moment ago, so one that does not answer will soon.
+            // Every member was up during the bootstrap moments ago, so an unreachable one should respond soon.
             Err(NotRaised::Unasked { .. } | NotRaised::NotCommitted(_)) => tokio::time::sleep(PAUSE).await,
         }
     }

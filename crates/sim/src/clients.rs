@@ -1,4 +1,5 @@
-//! Callers of the simulated ledger. There are a few at a time, each with one open call, on few keys. Every answer goes into a history.
+//! Simulated ledger clients. A few clients run concurrently against a small key set, each with one outstanding call,
+//! and every call is recorded in a history.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,26 +21,26 @@ use crate::history::{Answer, Call, NEVER, Question, Seen, Told};
 pub const CALLERS: usize = 4;
 const CALLS: usize = 14;
 
-/// How long a caller repeats a call, before it gives up and the outcome is unknown.
+/// How long a client retries a call before giving up with an unknown outcome.
 const PATIENCE: Duration = Duration::from_millis(1_200);
-/// How long a caller waits for one node.
+/// Timeout for one attempt against one node.
 const ATTEMPT: Duration = Duration::from_millis(300);
 
 const KEYS: [&str; 2] = ["a", "b"];
 const COUNTER: &str = "counter";
 
-/// A planted fault of the callers, which the checks must find.
+/// A deliberately injected client bug that the checkers must detect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
     #[default]
     Nothing,
-    /// Reads do not check whether the node still leads.
+    /// Reads skip the leadership check.
     StaleReads,
-    /// An attempt without an answer is repeated with a new request id.
+    /// An attempt that gets no response is retried with a new request ID.
     ForgottenIds,
 }
 
-/// The calls that were made. Clones share them.
+/// Handle to the clients and their recorded calls. Clones share the same history.
 #[derive(Clone, Default)]
 pub struct Callers {
     calls: Arc<Mutex<Vec<Call>>>,
@@ -73,7 +74,7 @@ impl Callers {
         *self.finished.lock().unwrap() += 1;
     }
 
-    /// Repeats a call until it is answered or the caller's patience ends, and records it. Returns whether there was an answer.
+    /// Retries a call until it gets a response or times out, then records it. Returns `true` if it got a response.
     pub async fn ask(&self, world: &World, client: usize, number: u64, question: Question, fault: Fault) -> bool {
         let began = virtual_micros();
         let mut attempts = 0;
@@ -95,7 +96,7 @@ impl Callers {
     }
 }
 
-/// Makes one attempt at one node, usually at one that believes that it leads.
+/// Makes one attempt against one node, usually a node in the leader state.
 async fn attempt(world: &World, id: u64, question: &Question, fault: Fault) -> Option<Answer> {
     let (any, astray, twice) =
         world.random(|rng| (rng.random_range(0..SLOTS), rng.random_bool(0.25), rng.random_bool(0.1)));
@@ -106,7 +107,7 @@ async fn attempt(world: &World, id: u64, question: &Question, fault: Fault) -> O
         Question::Write(operations) => {
             let id = RequestId(u128::from(id).to_be_bytes());
             let write = Write::kv(id, operations.clone());
-            // An impatient caller may have sent the same request twice, so one entry can hold it twice.
+            // A client that retries early can send a duplicate, so one entry may contain the same request twice.
             let writes = vec![write; if twice { 2 } else { 1 }].into();
             let stamp = Stamp(virtual_micros() / 1000);
             let applied = group.propose(Command::Ledger { stamp, date: Date(stamp.0), writes }).await.ok()?;
@@ -133,7 +134,7 @@ async fn attempt(world: &World, id: u64, question: &Question, fault: Fault) -> O
             Answer { commit: position(applied.last).length, revision: ledger.revision(), told }
         }
     };
-    // If the node was killed in the meantime, its answer is lost.
+    // The response is lost if the node was killed in the meantime.
     let lives = world.running(index).is_some_and(|(_, now)| now == life);
     on_the_way(world).await;
     lives.then_some(answer)

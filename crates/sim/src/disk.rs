@@ -1,4 +1,4 @@
-//! A simulated disk. Writes are visible at once, and are synced later, in order. A crash loses what was not synced.
+//! A simulated disk. Writes are visible immediately and synced later, in order. A crash can lose unsynced writes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -15,7 +15,7 @@ use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-/// The content of a log.
+/// The persistent state of a Raft log.
 #[derive(Clone, Default)]
 pub struct Image {
     pub vote: Option<Vote>,
@@ -29,7 +29,7 @@ impl Image {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
 
-    /// Whether the log holds the entry with this index and term.
+    /// Returns `true` if the log contains an entry with this index and term.
     pub fn holds(&self, id: LogId) -> bool {
         self.entries.get(&id.index()).is_some_and(|entry| entry.log_id == id)
     }
@@ -59,12 +59,12 @@ enum Write {
     Committed(Option<LogId>),
 }
 
-/// Whether a sync keeps its promise.
+/// Whether fsync actually makes writes durable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Honesty {
     /// Synced writes survive a crash.
     Honest,
-    /// The disk reports a sync, and loses the writes all the same. The checker must notice that.
+    /// The disk reports a successful sync but still loses the writes. The checker must detect this.
     Lying,
 }
 
@@ -73,18 +73,18 @@ pub struct Disk {
     synced: Image,
     pending: VecDeque<Write>,
     written: u64,
-    /// The number of the present life. Writes through the handles of earlier lives have no effect.
+    /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
     life: u64,
-    /// While the disk stalls, no sync ends.
+    /// While set, no sync completes.
     stalls: bool,
     honesty: Honesty,
     rng: SmallRng,
     snapshot: Option<StoredSnapshot>,
-    /// Entries that were purged since the checker last looked. A snapshot covers them, so they are committed.
+    /// Entries purged since the checker's last observation. They are covered by a snapshot and therefore committed.
     pub purged: Vec<Entry>,
 }
 
-/// A disk that its clones share.
+/// A shared handle to a simulated disk.
 #[derive(Clone)]
 pub struct SharedDisk(Arc<Mutex<Disk>>);
 
@@ -108,7 +108,7 @@ impl SharedDisk {
         self.0.lock().unwrap()
     }
 
-    /// Crashes the node. Of the writes that were not synced, a random number from the first on survives.
+    /// Simulates a crash. A random prefix of the unsynced writes survives.
     pub fn crash(&self) {
         let mut disk = self.lock();
         disk.life += 1;
@@ -122,12 +122,12 @@ impl SharedDisk {
         disk.seen = disk.synced.clone();
     }
 
-    /// Stalls the disk, or lets the waiting syncs end.
+    /// Stalls the disk, or resumes it so that pending syncs complete.
     pub fn set_stalled(&self, stalls: bool) {
         self.lock().stalls = stalls;
     }
 
-    /// Opens the log for the next life.
+    /// Opens the log for the current epoch.
     pub fn open(&self) -> SimLog {
         SimLog { life: self.lock().life, disk: self.clone() }
     }
@@ -144,7 +144,7 @@ impl SnapshotStore for SharedDisk {
     }
 }
 
-/// The handle of one life on the log.
+/// A log handle that is valid until the next crash.
 #[derive(Clone)]
 pub struct SimLog {
     life: u64,
@@ -152,13 +152,14 @@ pub struct SimLog {
 }
 
 impl SimLog {
-    /// Writes. Returns the number of the write and how long its sync takes; `None` if this life has ended.
+    /// Buffers a write and returns its sequence number and sync latency, or `None` if the node has crashed.
     fn write(&self, write: Write) -> Option<(u64, Duration)> {
         let mut disk = self.disk.lock();
         if disk.life != self.life {
             return None;
         }
-        // If the log does not hold the last purged entry, a snapshot replaces the whole log. Its other entries need not be committed.
+        // If the log lacks the purge point, a snapshot is replacing the entire log, whose entries are not necessarily
+        // committed.
         if let Write::Purge(upto) = &write
             && disk.seen.holds(*upto)
         {
@@ -172,7 +173,7 @@ impl SimLog {
         Some((disk.written, Duration::from_micros(micros)))
     }
 
-    /// Writes and syncs. Never returns if this life has ended.
+    /// Writes and syncs. Never completes if the node has crashed.
     async fn write_synced(&self, write: Write) -> Result<(), io::Error> {
         if let Some(write) = self.write(write)
             && self.sync(write).await
@@ -182,7 +183,7 @@ impl SimLog {
         std::future::pending().await
     }
 
-    /// Syncs all writes up to this one. Returns `false` if this life ends before.
+    /// Syncs all writes up to and including this one. Returns `false` if the node crashes first.
     async fn sync(&self, (number, time): (u64, Duration)) -> bool {
         SimRuntime::sleep(time).await;
         while self.disk.lock().stalls {
@@ -256,7 +257,7 @@ impl RaftLogStorage<Types<SimRuntime>> for SimLog {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        // This does what the real log does: see `LogStore::truncate_after`.
+        // Mirrors the real log; see `LogStore::truncate_after`.
         self.write_synced(Write::TruncateFrom(last.map_or(0, |id| id.index() + 1))).await
     }
 

@@ -1,5 +1,6 @@
-//! The promises of Raft (D. Ongaro and J. Ousterhout, "In Search of an Understandable Consensus Algorithm", figure 3) and those that the
-//! ledger adds. Each is checked under its own name. The checks are pure: they only use what was observed of the nodes.
+//! Pure checks of Raft's safety properties (D. Ongaro and J. Ousterhout, "In Search of an Understandable Consensus
+//! Algorithm", Figure 3) and the ledger's additional guarantees. The checks use only observations of the nodes and
+//! report each violation by name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,24 +15,26 @@ pub enum Invariant {
     ElectionSafety,
     /// A leader never overwrites or deletes entries in its log; it only appends new entries.
     LeaderAppendOnly,
-    /// If two logs contain an entry with the same index and term, then the logs are identical in all entries up to that index.
+    /// If two logs contain an entry with the same index and term, then the logs are identical in all entries up to that
+    /// index.
     LogMatching,
     /// If an entry is committed in a given term, then it is present in the logs of the leaders of all higher terms.
     LeaderCompleteness,
     /// If a node has applied an entry at an index, no other node will ever apply another one at that index.
     StateMachineSafety,
-    /// Every acknowledged write is still there.
+    /// No acknowledged write is lost.
     Durability,
-    /// A single store, in one order of calls, explains every answer.
+    /// Every response is consistent with a single sequential store.
     Linearizability,
-    /// After its links are healed, the cluster works again.
+    /// The cluster makes progress once the network is healed.
     Progress,
-    /// Each wait of an election for Raft takes at most [`ELECTION_WAIT`](image_cloud_node::raft::group::ELECTION_WAIT), and each wait for
-    /// another member's answer at most [`ANSWER_WAIT`](image_cloud_node::raft::group::ANSWER_WAIT).
+    /// An election waits at most [`ELECTION_WAIT`](image_cloud_node::raft::group::ELECTION_WAIT) for each Raft
+    /// operation, and at most [`ANSWER_WAIT`](image_cloud_node::raft::group::ANSWER_WAIT) for each response from
+    /// another member.
     BoundedWaits,
 }
 
-/// A broken promise, with the observation that shows it.
+/// A violated invariant and the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: Invariant,
@@ -50,46 +53,46 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What was observed of one node's disk and memory at one moment.
+/// A point-in-time observation of one node's disk and memory.
 #[derive(Clone, Default)]
 pub struct Observed {
-    /// How often the node was restarted.
+    /// Number of times the node has restarted.
     pub life: u64,
-    /// The term in which the node leads, if both its own status and the vote on its disk say so.
+    /// The term in which the node is the leader, if its status and its persisted vote agree.
     pub leads_in: Option<u64>,
     pub log: BTreeMap<u64, Entry>,
     pub purged: Option<LogId>,
     /// The last entry that the node knows to be committed, and the term of its vote.
     pub committed: Option<(LogId, u64)>,
-    /// Entries that were purged since the last observation. A snapshot covers them, so they are committed.
+    /// Entries purged since the last observation. They are covered by a snapshot and therefore committed.
     pub just_purged: Vec<Entry>,
-    /// `None` if the node does not run.
+    /// `None` if the node is not running.
     pub applied: Option<Applied>,
 }
 
 impl Observed {
-    /// How many entries are only in the node's snapshot.
+    /// Returns the number of entries that exist only in the node's snapshot.
     fn purged_length(&self) -> u64 {
         self.purged.map_or(0, |id| id.index() + 1)
     }
 }
 
-/// How many states are remembered.
+/// Number of applied states retained for comparison.
 const STATES: usize = 256;
 
-/// The earlier observations that the promises depend on.
+/// Checks invariants across successive observations.
 #[derive(Default)]
 pub struct Invariants {
     leaders: BTreeMap<u64, MemberId>,
     leader_logs: BTreeMap<usize, (u64, u64, BTreeMap<u64, Entry>)>,
-    /// The committed entry at each index, and the lowest term of a vote with which a node knew that. The entry was committed in this term
-    /// or before.
+    /// The committed entry at each index, with the lowest vote term of any node that knew it was committed. That term
+    /// is an upper bound on the entry's commit term.
     committed: BTreeMap<u64, (Entry, u64)>,
     states: BTreeMap<u64, Applied>,
 }
 
 impl Invariants {
-    /// Checks the observations of all nodes at one moment.
+    /// Checks a simultaneous observation of all nodes.
     pub fn check(&mut self, nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
         for (member, node) in nodes {
             if let Some(term) = node.leads_in {
@@ -102,7 +105,7 @@ impl Invariants {
         self.leader_completeness(nodes)
     }
 
-    /// Records that a node led in a term. Fails if another one did, too.
+    /// Records the leader of a term. Fails if the term already has a different leader.
     pub fn election_safety(&mut self, term: u64, leader: MemberId) -> Result<(), Violation> {
         let first = *self.leaders.entry(term).or_insert(leader);
         if first == leader {
@@ -142,7 +145,7 @@ impl Invariants {
                 }
                 _ => (0, 0),
             };
-            // Only committed entries are purged, but it is not known in which term this one was committed.
+            // Purged entries are committed, but their commit term is unknown.
             let purged = node.just_purged.iter().map(|entry| (entry, u64::MAX));
             let known = node.log.range(..upto).map(|(_, entry)| (entry, term));
             for (entry, term) in known.chain(purged) {
@@ -216,7 +219,7 @@ mod tests {
         Entry { log_id: LogId::new_term_index(term, index), payload: Payload::Normal(record(number)) }
     }
 
-    /// Returns a node whose log has entries of these terms.
+    /// Returns a node whose log entries have the given terms.
     fn node(leads_in: Option<u64>, terms: &[u64], committed: Option<(u64, u64)>) -> Observed {
         let log: BTreeMap<u64, Entry> =
             (0..).zip(terms).map(|(index, term)| (index, entry(*term, index, index))).collect();
@@ -230,7 +233,7 @@ mod tests {
         Some(applied)
     }
 
-    /// Checks two nodes at several moments. Returns the first promise that is broken.
+    /// Checks successive observations of two nodes and returns the first violated invariant.
     fn broken(moments: Vec<[Observed; 2]>) -> Option<Invariant> {
         let mut invariants = Invariants::default();
         let mut see = |nodes: [Observed; 2]| {
@@ -240,7 +243,7 @@ mod tests {
         moments.into_iter().find_map(&mut see)
     }
 
-    /// A broken promise of Raft is reported by its name, and only when it is broken.
+    /// Each Raft safety violation is reported by name, with no false positives.
     #[test]
     fn each_promise_can_be_seen_broken() {
         let follower = || node(None, &[], None);

@@ -1,5 +1,5 @@
-//! A deterministic cluster simulator: the real election cores and Raft on a simulated network, clock and disk. It also has the
-//! linearizability checkers. The tests and the `inside` page use it.
+//! A deterministic cluster simulator that runs the real election cores and Raft on a simulated network, clock and disk,
+//! plus linearizability checkers. Used by the tests and the `inside` visualizer.
 
 #![allow(clippy::unwrap_used, reason = "a simulation fails by panicking")]
 

@@ -1,5 +1,5 @@
-//! Whole nodes in virtual time: the product's cores and Raft on a simulated network, clock and disk. Only the shell between them is made
-//! here. It does what `node/actor/` does on real nodes.
+//! Complete nodes in virtual time: the production cores and Raft on a simulated network, clock and disk. This module
+//! provides only the glue between them, mirroring `actor/`.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,36 +20,35 @@ use rand::RngExt;
 use super::raft_cluster::{Content, NODES, World, member, members};
 
 const TICK: Duration = Duration::from_millis(5);
-/// A heartbeat is sent at every fourth tick.
 const TICKS_PER_HEARTBEAT: u64 = 4;
 
-/// Sees each effect of the cores of a node, by its index, as soon as it is begun.
+/// Callback invoked with the node index and each core effect, right after the effect is started.
 pub type Audience = Arc<dyn Fn(&Stage, usize, &Effect) + Send + Sync>;
 
 #[derive(Clone)]
 pub struct Stage {
     pub world: World,
     nodes: Arc<Mutex<Vec<Node>>>,
-    /// Rules of the election that are switched off.
+    /// Election rules that are disabled for this run.
     broken: Vec<election::Rule>,
     audience: Option<Audience>,
 }
 
 #[derive(Default)]
 struct Node {
-    /// `None` while the node does not run.
+    /// `None` while the node is not running.
     cores: Option<Cores>,
     life: u64,
     load: f64,
-    /// By how much the load swings from tick to tick.
+    /// Maximum random deviation from the base load on each tick.
     swing: f64,
-    /// A paused process neither ticks nor reads its messages.
+    /// A paused process neither ticks nor receives messages.
     is_paused: bool,
-    /// The leadership that the node last announced as its own.
+    /// The leadership that the node last announced for itself.
     announced: Option<Leadership>,
 }
 
-/// The simulated time.
+/// Returns the current virtual time.
 pub fn now() -> Moment {
     Moment(SimInstant::now().elapsed_since_start().as_micros() as u64)
 }
@@ -60,7 +59,7 @@ impl Stage {
         Stage { world, nodes: Arc::new(Mutex::new(nodes)), broken, audience }
     }
 
-    /// Starts a node, for the first time or again.
+    /// Starts or restarts a node.
     pub async fn start(&self, index: usize) {
         self.world.start(index).await;
         let Some((group, _)) = self.world.running(index) else { return };
@@ -97,7 +96,7 @@ impl Stage {
         });
     }
 
-    /// Ends the process at once. The others see that its connections close, a little later.
+    /// Kills the process. Connected peers see the connection close after a short delay.
     pub fn kill(&self, index: usize) {
         let heard_it = {
             let mut nodes = self.nodes.lock().unwrap();
@@ -115,7 +114,7 @@ impl Stage {
         }
     }
 
-    /// Stops the process as a debugger does, or lets it go on. Its ports still accept connections.
+    /// Suspends or resumes the process, as a debugger would. Its ports still accept connections.
     pub fn set_paused(&self, index: usize, is_paused: bool) {
         self.nodes.lock().unwrap()[index].is_paused = is_paused;
         for other in (0..NODES).filter(|other| *other != index) {
@@ -123,7 +122,7 @@ impl Stage {
         }
     }
 
-    /// Sets the load of a node, and by how much it swings.
+    /// Sets a node's base load and jitter.
     pub fn set_load(&self, index: usize, load: f64, swing: f64) {
         {
             let mut nodes = self.nodes.lock().unwrap();
@@ -139,19 +138,19 @@ impl Stage {
         self.nodes.lock().unwrap()[index].load
     }
 
-    /// Reads the cores of a node, if it runs.
+    /// Calls the closure with the node's core, or returns `None` if the node is not running.
     pub fn look<T>(&self, index: usize, look: impl FnOnce(&Cores) -> T) -> Option<T> {
         self.nodes.lock().unwrap()[index].cores.as_ref().map(look)
     }
 
-    /// The leadership that a running node has announced as its own and has not lost since, as far as it knows.
+    /// Returns the leadership that a running node announced for itself, unless the node has seen it superseded.
     pub fn leadership(&self, index: usize) -> Option<Leadership> {
         let nodes = self.nodes.lock().unwrap();
         let known = nodes[index].cores.as_ref()?.election.coordinator();
         nodes[index].announced.filter(|own| known.is_none_or(|known| known.term < own.term || known == *own))
     }
 
-    /// The coordinator that a majority of the nodes names, if it runs.
+    /// Returns the coordinator reported by a majority of nodes, if it is running.
     pub fn coordinator(&self) -> Option<Leadership> {
         let names = |index| self.look(index, |cores| cores.election.coordinator()).flatten();
         let named: Vec<Leadership> = (0..NODES).filter_map(names).collect();
@@ -165,7 +164,7 @@ impl Stage {
         nodes[index].life == life && nodes[index].cores.is_some()
     }
 
-    /// Gives the cores of a node an input, if it runs, and performs the effects.
+    /// Feeds an input to a running node's core and executes the resulting effects.
     fn with(&self, index: usize, input: impl FnOnce(&mut Cores) -> Vec<Effect>) {
         let (effects, life) = {
             let mut nodes = self.nodes.lock().unwrap();
@@ -181,16 +180,16 @@ impl Stage {
         }
     }
 
-    /// Gives a core an input that a task has found out, unless the process was started anew meanwhile.
+    /// Delivers a background task's result to the core, unless the node has restarted since the task began.
     fn tell(&self, index: usize, life: u64, input: impl Into<CoreInput>) {
         if self.is_alive(index, life) {
             self.with(index, |cores| cores.step(now(), input));
         }
     }
 
-    /// Ticks and sends heartbeats until the process ends.
+    /// Ticks and sends heartbeats until the process exits.
     async fn live(self, index: usize, life: u64) {
-        // Processes are not started at the same moment.
+        // Stagger the nodes' ticks, as with real processes.
         let micros = self.world.random(|rng| rng.random_range(0..TICK.as_micros() as u64));
         SimRuntime::sleep(Duration::from_micros(micros)).await;
         for tick in 0_u64.. {
@@ -315,7 +314,7 @@ impl Stage {
                     }
                 });
             }
-            // Without votes a nomination is all that it takes.
+            // With voting disabled, a nomination alone wins the election.
             Effect::Campaign { campaign, .. }
                 if campaign != Campaign::Initialise && self.broken.contains(&election::Rule::AnnounceConfirmed) => {}
             Effect::Campaign { campaign, term, vacancy, .. } => {
@@ -355,7 +354,7 @@ impl Stage {
         }
     }
 
-    /// Tries to connect to a port.
+    /// Simulates a connection attempt to a node's port.
     async fn probe(&self, from: usize, to: usize, limit: Duration) -> ProbeOutcome {
         let is_paused = self.nodes.lock().unwrap()[to].is_paused;
         if (self.world.is_cut(from, to) || self.world.is_cut(to, from)) && !is_paused {

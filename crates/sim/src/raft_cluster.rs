@@ -1,5 +1,5 @@
-//! The simulated cluster. It has real `Group`s (campaigns, network, state machine), a network that delays, loses and partitions, and nodes
-//! that crash. Its checks must hold at every moment.
+//! The simulated cluster: real Raft `Group`s (campaigns, networking, state machine) on a network with delays, loss and
+//! partitions, with crashing nodes. Its invariants must hold at all times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,16 +27,16 @@ use rand::{RngExt, SeedableRng};
 use super::disk::{Honesty, SharedDisk};
 use super::invariants::{Invariant, Invariants, Observed, Violation};
 
-/// How many nodes the cluster begins with.
+/// Initial cluster size.
 pub const NODES: usize = 3;
 
-/// The runtime's timers may be late by one of their ticks.
+/// The runtime's timers can fire up to one tick late.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
 
-/// How long it takes to learn that a port refuses.
+/// Latency of a refused connection attempt.
 const REFUSAL: Duration = Duration::from_micros(200);
 
-/// Slots for nodes: those of the beginning, and some for nodes that are added later.
+/// Number of node slots: the initial nodes plus spares for nodes added later.
 pub const SLOTS: usize = 5;
 
 type SimGroup = Group<SimRuntime>;
@@ -45,7 +45,7 @@ pub fn member(index: usize) -> MemberId {
     MemberId { node: NodeId(index as u16 + 1), incarnation: Incarnation(index as u64 + 100) }
 }
 
-/// The members that the cluster begins with. The simulated network ignores their addresses.
+/// Returns the initial members. The simulated network ignores their addresses.
 pub fn members() -> BTreeMap<MemberId, Place> {
     (0..NODES).map(|index| (member(index), place_of(index))).collect()
 }
@@ -55,10 +55,10 @@ fn place_of(index: usize) -> Place {
     Place::new(address(1 + index), address(1001 + index))
 }
 
-/// A message between two nodes, by their indexes.
+/// A message between two nodes, identified by slot index.
 #[derive(Clone)]
 pub struct Message {
-    /// Counts all messages of a world.
+    /// Sequence number across all messages in the simulation.
     pub number: u64,
     pub from: usize,
     pub to: usize,
@@ -67,29 +67,31 @@ pub struct Message {
     pub is_cut: bool,
 }
 
-/// What a message carries.
+/// The payload of a message.
 #[derive(Clone)]
 pub enum Content {
-    /// A request of Raft, as bytes.
+    /// An encoded Raft request.
     Request(Arc<[u8]>),
-    /// The answer to a request of Raft, which comes first.
+    /// An encoded Raft request and its response, in that order.
     Answer(Arc<[u8]>, Arc<[u8]>),
     Election(Box<ElectionMessage>),
     Heartbeat(Box<Heartbeat>),
-    /// The question what a recovering node has missed, or its answer.
+    /// A recovering node's state sync request, or the response to it.
     StateSync,
 }
 
-/// Carries the messages. Without one, a message takes a random time, and some are lost.
+/// Controls message latency and loss. Without a model, both are random.
 pub trait Post: Send + Sync {
-    /// A message sets out. Returns how long it takes, or `None` if it gets lost. Over a cut link it is lost in any case.
+    /// Called when a message is sent. Returns its latency, or `None` to drop it. Messages on a cut link are always
+    /// dropped.
     fn send(&self, message: &Message) -> Option<Duration>;
-    /// The message is there, but its receiver may have died meanwhile.
+    /// Called when a message arrives. `is_received` is `false` if the receiver crashed in the meantime.
     fn arrive(&self, message: &Message, is_received: bool);
 }
 
 struct Slot {
-    /// The member whose disk is in this slot. Another member can take the slot only when this one was removed, or when its disk is lost.
+    /// The member that owns this slot's disk. The slot can be reused only after the member is removed or its disk is
+    /// lost.
     member: MemberId,
     group: Option<SimGroup>,
     life: u64,
@@ -98,20 +100,20 @@ struct Slot {
 struct Shared {
     rng: SmallRng,
     slots: Vec<Slot>,
-    /// Links that are cut, as (sender, receiver).
+    /// Cut links, as (sender, receiver) pairs.
     cut: BTreeSet<(usize, usize)>,
     loss: f64,
     violation: Option<Violation>,
-    /// How many disks were made. Each new disk gets a new incarnation.
+    /// Number of disks created. Each new disk gets a new incarnation.
     made: u64,
-    /// Members whose disk is lost for ever.
+    /// Members whose disks are permanently lost.
     lost: BTreeSet<MemberId>,
-    /// How many changes of the membership were done.
+    /// Number of completed membership changes.
     changes: usize,
     disks: Vec<SharedDisk>,
-    /// How many requests were sent, by sender and receiver.
+    /// Requests sent, per (sender, receiver) pair.
     requests: BTreeMap<(usize, usize), usize>,
-    /// How many messages of any kind were sent.
+    /// Total messages sent, of any kind.
     sent: u64,
 }
 
@@ -121,7 +123,7 @@ pub struct World {
     honesty: Honesty,
     post: Option<Arc<dyn Post>>,
     invariants: Arc<Mutex<Invariants>>,
-    /// The acknowledged commands, with their places in the log.
+    /// Log position of each acknowledged command.
     acknowledged: Arc<Mutex<BTreeMap<u64, LogPosition>>>,
 }
 
@@ -152,12 +154,13 @@ impl RaftTransport for SimTransport {
             if !world.travel(from, to, Content::Request(request.clone())).await || world.life(from) != life {
                 return std::future::pending().await;
             }
-            // The port refuses if another incarnation of the node listens there, or if the node has seen that the sender was removed.
+            // The connection is refused if a different incarnation is listening, or if the receiver knows that the
+            // sender was removed.
             let lets_in = |group: &SimGroup| group.me() == receiver && !group.membership().removed.contains(&sender);
             let Some((group, target_life)) = world.running(to).filter(|(group, _)| lets_in(group)) else {
                 return Err(TransportError::Unreachable("its port refuses".to_owned()));
             };
-            // The receiver handles the request even if the sender no longer waits for the answer.
+            // The receiver handles the request even if the sender has stopped waiting for the response.
             let bytes = request.to_vec();
             let answer = SimRuntime::spawn(async move {
                 group.receive(sender, bytes, |_| unreachable!("nobody hands writes on")).await
@@ -201,7 +204,7 @@ impl World {
         }
     }
 
-    /// Has the messages carried by `post`.
+    /// Sets the network model that controls message delivery.
     pub fn with_post(self, post: Arc<dyn Post>) -> World {
         World { post: Some(post), ..self }
     }
@@ -214,7 +217,7 @@ impl World {
         draw(&mut self.shared().rng)
     }
 
-    /// Returns the member whose disk is in that slot.
+    /// Returns the member that owns the slot's disk.
     pub fn member(&self, index: usize) -> MemberId {
         self.shared().slots[index].member
     }
@@ -233,7 +236,7 @@ impl World {
         slot.group.clone().map(|group| (group, slot.life))
     }
 
-    /// Waits as long as a message takes. Returns whether it arrives at a node that was running all the time.
+    /// Waits for the message's latency. Returns `true` if it is delivered to a node that stayed up throughout.
     pub async fn travel(&self, from: usize, to: usize, content: Content) -> bool {
         let (number, random, is_cut, life) = {
             let mut shared = self.shared();
@@ -275,7 +278,7 @@ impl World {
         SimRuntime::spawn(self.clone().watch_leaders(index, life, group));
     }
 
-    /// Checks every leadership of a node.
+    /// Checks election safety whenever the node becomes the leader.
     async fn watch_leaders(self, index: usize, life: u64, group: SimGroup) {
         let mut metrics = group.raft().server_metrics();
         loop {
@@ -309,12 +312,12 @@ impl World {
         }
     }
 
-    /// Stalls the disk of a node, or lets it work again.
+    /// Stalls or resumes a node's disk.
     pub fn set_stalled(&self, index: usize, stalls: bool) {
         self.disk(index).set_stalled(stalls);
     }
 
-    /// Cuts one node off, in both directions or only outwards.
+    /// Partitions a node from all others, either in both directions or outbound only.
     pub fn isolate(&self, index: usize, inwards: bool) {
         let mut shared = self.shared();
         for other in (0..SLOTS).filter(|other| *other != index) {
@@ -325,7 +328,7 @@ impl World {
         }
     }
 
-    /// Cuts a link in both directions, or heals it.
+    /// Cuts or heals a link in both directions.
     pub fn set_cut(&self, one: usize, other: usize, is_cut: bool) {
         let mut shared = self.shared();
         for link in [(one, other), (other, one)] {
@@ -342,7 +345,7 @@ impl World {
         self.shared().cut.insert((from, to));
     }
 
-    /// Whether messages of one node are lost on their way to another.
+    /// Returns `true` if the link from `from` to `to` is cut.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
         self.shared().cut.contains(&(from, to))
     }
@@ -355,7 +358,7 @@ impl World {
         self.shared().loss = loss;
     }
 
-    /// How many requests one node has sent to another.
+    /// Returns the number of requests sent from one node to another.
     pub fn requests(&self, from: usize, to: usize) -> usize {
         self.shared().requests.get(&(from, to)).copied().unwrap_or_default()
     }
@@ -364,7 +367,7 @@ impl World {
         self.shared().violation.get_or_insert(violation);
     }
 
-    /// Returns the node that believes that it leads. If there are several, the one with the latest term.
+    /// Returns the node in the leader state. If there are several, returns the one with the highest term.
     pub fn leader(&self) -> Option<(usize, Leadership)> {
         (0..SLOTS)
             .filter_map(|index| {
@@ -383,7 +386,7 @@ impl World {
         })
     }
 
-    /// Returns the leadership that a node last knew of.
+    /// Returns the latest leadership known to a node.
     pub fn known_leadership(&self, index: usize) -> Option<Leadership> {
         let (group, _) = self.running(index)?;
         let vote = group.raft().server_metrics().borrow_watched().vote;
@@ -391,35 +394,35 @@ impl World {
         Some(Leadership { term: Term(leader.term), node: leader.voted_for.node })
     }
 
-    /// For which node the disk in that slot holds a vote, and in which term.
+    /// Returns the candidate and term of the vote stored on the slot's disk.
     pub fn vote(&self, index: usize) -> Option<Leadership> {
         let vote = self.disk(index).lock().seen.vote?;
         let leader = vote.leader_id();
         Some(Leadership { term: Term(leader.term), node: leader.voted_for.node })
     }
 
-    /// The terms of the entries in a log, from the first one that is not purged.
+    /// Returns the term of each unpurged log entry.
     pub fn log_terms(&self, index: usize) -> Vec<Term> {
         let disk = self.disk(index);
         let disk = disk.lock();
         disk.seen.entries.values().map(|entry| Term(entry.log_id.committed_leader_id().term)).collect()
     }
 
-    /// Whether the node in that slot runs, and is a voter by its own log.
+    /// Returns `true` if the node is running and is a voter according to its own log.
     pub fn is_voter(&self, index: usize) -> bool {
         self.running(index).is_some_and(|(group, _)| group.membership().voters.contains(&group.me()))
     }
 
-    /// Begins a campaign without waiting for its end, as the election core does.
+    /// Starts a campaign in the background, as the election core does.
     pub fn campaign(&self, index: usize, campaign: Campaign, vacancy: Option<Leadership>) {
-        // The core never campaigns if its own log says that the node is no voter.
+        // The core never campaigns unless the node is a voter according to its own log.
         if let Some((group, _)) = self.running(index).filter(|_| self.is_voter(index)) {
             let world = self.clone();
             SimRuntime::spawn(async move { world.bounded(2 * ELECTION_WAIT, group.campaign(campaign, vacancy)).await });
         }
     }
 
-    /// Begins a hand-over without waiting for its end.
+    /// Starts a leadership transfer in the background.
     pub fn hand_over(&self, index: usize, to: MemberId) {
         if let Some((group, _)) = self.running(index) {
             let world = self.clone();
@@ -427,7 +430,7 @@ impl World {
         }
     }
 
-    /// Waits for a step of an election. If that takes longer than `limit`, records a violation and returns `None`.
+    /// Awaits an election step. On timeout, records a violation and returns `None`.
     pub async fn bounded<T: Send>(&self, limit: Duration, asked: impl Future<Output = T> + Send) -> Option<T> {
         let limit = limit + TIMER_SLACK;
         let answer = SimRuntime::timeout(limit, asked).await.ok();
@@ -437,7 +440,7 @@ impl World {
         answer
     }
 
-    /// Proposes a command at a node, and records whether it is acknowledged.
+    /// Proposes a command on a node and records it if it is acknowledged.
     pub fn propose(&self, index: usize, number: u64) {
         let Some((group, _)) = self.running(index) else { return };
         let world = self.clone();
@@ -448,7 +451,7 @@ impl World {
         });
     }
 
-    /// Describes every node by its own status, for the message of a violation.
+    /// Formats every node's Raft metrics, for violation reports.
     pub fn describe(&self) -> String {
         let nodes = (0..SLOTS).map(|index| match self.running(index) {
             Some((group, _)) => group.raft().metrics().borrow_watched().to_string(),
@@ -461,7 +464,7 @@ impl World {
         self.acknowledged.lock().unwrap().clone()
     }
 
-    /// Checks all that must hold at every moment.
+    /// Checks the invariants that must hold at all times.
     pub fn check(&self) -> Result<(), Violation> {
         if let Some(violation) = self.shared().violation.clone() {
             return Err(violation);
@@ -480,7 +483,7 @@ impl World {
         let vote_term = disk.seen.vote.map_or(0, |vote| vote.leader_id().term);
         let mut observed = Observed { life, log, purged, just_purged, ..Observed::default() };
         if let Some((group, _)) = running {
-            // A node's own status lags behind its disk: a leader that has voted in a later term no longer leads.
+            // Reported status lags behind the disk: a leader that has voted in a later term is no longer the leader.
             let now = group.raft().server_metrics().borrow_watched().clone();
             let leads = now.state == ServerState::Leader && now.vote.is_committed();
             observed.leads_in = Some(now.vote.leader_id().term).filter(|term| leads && *term == vote_term);
@@ -491,7 +494,8 @@ impl World {
         observed
     }
 
-    /// Checks the end of a run, when all nodes have applied the same entries: no acknowledged command is missing, and all states are equal.
+    /// Checks the final state, once all nodes have applied the same entries: every acknowledged command is present and
+    /// all replicas are equal.
     pub fn check_end(&self) -> Result<(), Violation> {
         let invariants = self.invariants.lock().unwrap();
         for (number, place) in self.acknowledged.lock().unwrap().iter() {
@@ -511,7 +515,7 @@ impl World {
         if membership.is_changing() || membership.voters.len() < NODES {
             return Err(missing("a change of the members is not finished"));
         }
-        // A lost disk that was not replaced is no fault of Raft.
+        // Skip voters whose disks were lost and not replaced, which Raft cannot repair.
         let voters = membership.voters.iter().filter(|voter| !self.shared().lost.contains(voter)).copied();
         let states: Vec<_> = voters.map(|voter| self.state_of(voter)).collect();
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -528,7 +532,7 @@ impl World {
         (group.me() == member).then(|| group.machine().applied().clone())
     }
 
-    /// Whether a running node knows that the member in that slot was removed, so that it never votes again.
+    /// Returns `true` if any running node knows that the slot's member was removed and can never vote again.
     pub fn is_removed(&self, index: usize) -> bool {
         let member = self.member(index);
         (0..SLOTS)
@@ -536,17 +540,17 @@ impl World {
             .any(|(group, _)| group.membership().removed.contains(&member))
     }
 
-    /// Whether a node of the beginning has that slot, or one that was added later.
+    /// Returns `true` if the slot belongs to an initial node or one added later.
     fn is_used(&self, index: usize) -> bool {
         index < NODES || self.member(index) != member(index)
     }
 
-    /// Whether the node in that slot should run when the cluster is healed.
+    /// Returns `true` if the slot's node should be running once the cluster is healed.
     pub fn belongs(&self, index: usize) -> bool {
         self.is_used(index) && !self.is_removed(index)
     }
 
-    /// Starts a node with an empty disk in a slot whose last member never comes back.
+    /// Starts a node with an empty disk, permanently replacing the slot's previous member.
     async fn start_empty(&self, index: usize) -> MemberId {
         self.crash(index);
         let member = {
@@ -562,18 +566,19 @@ impl World {
         member
     }
 
-    /// Whether a disk may be lost for ever. Among all members that any node knows, only one disk may be lost at a time.
+    /// Returns `true` if a disk can be permanently lost. Across all memberships known to any node, at most one disk may
+    /// be lost at a time.
     fn may_lose_a_disk(&self) -> bool {
         let memberships: Vec<_> =
             (0..SLOTS).filter_map(|index| self.running(index)).map(|(group, _)| group.membership()).collect();
-        // A node that is down may know a membership that no other node knows, so all must run.
+        // All nodes must be running, because a stopped node may hold a membership that no other node has.
         let all_run = (0..SLOTS).all(|index| !self.belongs(index) || self.running(index).is_some());
         let shared = self.shared();
         let is_lost = |member: &MemberId| shared.lost.contains(member);
         all_run && !memberships.iter().any(|membership| membership.places.keys().any(is_lost))
     }
 
-    /// Changes the membership once, as a leader does, by the rules of the core. `kind` and `index` say how.
+    /// Performs one membership change of `kind` on slot `index`, using the core's planner as a real leader would.
     pub async fn change_members(&self, kind: Change, index: usize) -> Option<()> {
         let (leader, _) = self.leader()?;
         let (group, _) = self.running(leader)?;
@@ -591,7 +596,8 @@ impl World {
                 _ => None,
             };
         }
-        // A slot is free if it was never used or if its member was removed. Otherwise the member's disk must be lost first.
+        // A slot is free if it was never used or its member was removed. Otherwise the member's disk must be lost
+        // first.
         let is_free = !self.is_used(index) || self.is_removed(index);
         if !is_free {
             if kind == Change::Add || !self.may_lose_a_disk() || index == leader {
@@ -620,12 +626,12 @@ impl World {
         done.then_some(())
     }
 
-    /// How many changes of the membership were done.
+    /// Returns the number of completed membership changes.
     pub fn changes(&self) -> usize {
         self.shared().changes
     }
 
-    /// Has the leader finish a change that an earlier leader left half done.
+    /// Makes the leader finish a membership change that a previous leader left incomplete.
     pub fn finish_changes(&self) {
         if let Some((leader, _)) = self.leader()
             && let Some((group, _)) = self.running(leader)

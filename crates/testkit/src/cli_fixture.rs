@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::{PATIENT, TestCluster, picture};
 
-/// A cluster, and a directory with the users' keys and images.
+/// A cluster plus a directory for the users' keys and images.
 pub struct Story {
     pub cluster: TestCluster,
     directory: tempfile::TempDir,
@@ -18,7 +18,7 @@ impl Story {
         Story::begin_with(people, "").await
     }
 
-    /// Like [`Story::begin`], with more text in the configuration.
+    /// Like [`Story::begin`], with extra configuration appended.
     pub async fn begin_with(people: &[&str], more: &str) -> Story {
         Story::on_nodes(1, people, more).await
     }
@@ -28,7 +28,7 @@ impl Story {
         Story::with_cluster(TestCluster::start(nodes, &format!("{PATIENT}{more}")).await, people).await
     }
 
-    /// Registers the users in a cluster whose nodes have been spawned.
+    /// Registers the users in a cluster whose nodes are already spawned.
     pub async fn with_cluster(cluster: TestCluster, people: &[&str]) -> Story {
         cluster.settled().await;
         let directory = tempfile::tempdir().unwrap();
@@ -49,7 +49,7 @@ impl Story {
         fs::read(self.path(name)).unwrap()
     }
 
-    /// Completes the arguments of a command: `@` in a word stands for the directory of the story.
+    /// Replaces `@` in the arguments with the fixture's directory and appends the `--keys` option.
     pub fn words(&self, arguments: &str) -> String {
         let here = format!("{}/", self.directory.path().display());
         format!("{} --keys {}", arguments.replace('@', &here), self.path("keys").display())
@@ -60,14 +60,14 @@ impl Story {
         self.cluster.client(&self.words(arguments)).await
     }
 
-    /// Runs `client`, which must succeed. Returns both outputs.
+    /// Runs `client`, asserts that it succeeds, and returns stdout followed by stderr.
     pub async fn done(&self, arguments: &str) -> String {
         let (code, stdout, stderr) = self.client(arguments).await;
         assert_eq!(code, 0, "client {arguments}: {stderr}");
         stdout + stderr.as_str()
     }
 
-    /// Runs `client`, which must end with this code. Returns stderr.
+    /// Runs `client`, asserts that it exits with `code`, and returns stderr.
     pub async fn ends(&self, code: i32, arguments: &str) -> String {
         let (found, stdout, stderr) = self.client(arguments).await;
         assert_eq!(found, code, "client {arguments}: {stdout}{stderr}");

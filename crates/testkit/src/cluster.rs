@@ -1,4 +1,5 @@
-//! A cluster of real `cloud-node` processes in a temporary directory, on free loopback ports. Dropping it kills what it started.
+//! A cluster of real `cloud-node` processes in a temporary directory, on free loopback ports. The processes are killed
+//! on drop.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -23,21 +24,22 @@ use rustix::process::Signal;
 
 use crate::wait::{DEADLINE, wait_for};
 
-/// Election timings for tests that are not about failover speed. A slow leader is not deposed and a nominee with a slow disk is not skipped,
-/// and the long tick and heartbeat intervals keep an idle cluster cheap. More keys of `[election]` may follow this text.
+/// Election timings for tests that do not measure failover speed. A slow leader is not deposed, a nominee with a slow
+/// disk is not skipped, and the long tick and heartbeat intervals keep an idle cluster cheap. More `[election]` keys
+/// can be appended.
 pub const PATIENT: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 1500\nraft_election_min_ms = 2000\n\
     raft_election_max_ms = 3000\nround_timeout_ms = 600\nnominee_timeout_ms = 1500\ndisk_stall_ms = 20000\n";
 
-/// A cluster of processes.
+/// A cluster of node processes.
 pub struct TestCluster {
     directory: tempfile::TempDir,
-    /// The HTTP port and the node port of each node.
+    /// The HTTP and peer ports of each node.
     ports: BTreeMap<u16, (u16, u16)>,
-    /// The node id of a process, if it differs from its id here: while a node is replaced, two processes have the same node id.
+    /// Maps harness IDs to node IDs where they differ. During a replacement, two processes share one node ID.
     nodes: BTreeMap<u16, u16>,
     processes: Processes,
     http: reqwest::Client,
-    /// The program that runs as a node. Benchmarks compare two builds.
+    /// The node binary. Benchmarks override it to compare two builds.
     pub program: PathBuf,
 }
 
@@ -46,7 +48,7 @@ fn free_ports() -> (u16, u16) {
     (place.http.port(), place.peer.port())
 }
 
-/// Like [`free_ports`], but the second port is the default one for other nodes: the first + 1000.
+/// Like [`free_ports`], but the peer port is the default: the HTTP port + 1000.
 fn free_ports_beside() -> (u16, u16) {
     let beside = |(http, _)| (http, http + PEER_PORT_DISTANCE);
     let is_free = |(_, peer): &(u16, u16)| TcpListener::bind((Ipv4Addr::LOCALHOST, *peer)).is_ok();
@@ -54,7 +56,8 @@ fn free_ports_beside() -> (u16, u16) {
 }
 
 impl TestCluster {
-    /// Configures nodes that run without a configuration file. The port for other nodes is the HTTP port + 1000. No node is started.
+    /// Configures nodes that run without a configuration file, so each peer port is the HTTP port + 1000. Does not
+    /// start them.
     pub fn without_file(nodes: u16) -> TestCluster {
         let mut cluster = TestCluster::configure(nodes, "");
         fs::remove_file(cluster.directory().join("cluster.toml")).unwrap();
@@ -62,7 +65,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Writes the configuration of `nodes` nodes, followed by `more`. No node is started.
+    /// Writes a configuration for `nodes` nodes with `more` appended. Does not start them.
     pub fn configure(nodes: u16, more: &str) -> TestCluster {
         let directory = tempfile::tempdir().unwrap();
         let mut text = format!("data = {:?}\n", directory.path().join("data"));
@@ -83,7 +86,7 @@ impl TestCluster {
         TestCluster { directory, ports, nodes, processes, http, program }
     }
 
-    /// Gives all nodes other ports in the configuration.
+    /// Assigns new ports to all nodes in the configuration file.
     pub fn change_ports(&mut self) {
         let file = self.directory().join("cluster.toml");
         let mut text = fs::read_to_string(&file).unwrap();
@@ -111,7 +114,7 @@ impl TestCluster {
         TestCluster::start(1, &format!("{PATIENT}{more}")).await
     }
 
-    /// The process ids of the running nodes.
+    /// Returns the PIDs of the running nodes.
     pub fn pids(&self) -> Vec<u32> {
         self.processes.running().into_iter().filter_map(|node| self.processes.pid(node)).collect()
     }
@@ -121,12 +124,12 @@ impl TestCluster {
         self.spawn_with(id, &[]);
     }
 
-    /// Starts one node with more arguments.
+    /// Starts one node with extra arguments.
     pub fn spawn_with(&mut self, id: u16, arguments: &[&str]) {
         self.spawn_command(id, arguments, &[]);
     }
 
-    /// Starts one node in an environment of its own.
+    /// Starts one node with extra environment variables.
     pub fn spawn_in(&mut self, id: u16, environment: &[(&str, PathBuf)]) {
         self.spawn_command(id, &[], environment);
     }
@@ -142,26 +145,26 @@ impl TestCluster {
         self.spawn_as(id, &mut command);
     }
 
-    /// Starts one node with this command.
+    /// Starts one node with a custom command.
     pub fn spawn_as(&mut self, id: u16, command: &mut Command) {
         let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
         self.processes.start(NodeId(id), command.stdout(log.try_clone().unwrap()).stderr(log)).unwrap();
     }
 
-    /// The node id of a process.
+    /// Returns the node ID of the process with harness ID `id`.
     pub fn node(&self, id: u16) -> u16 {
         self.nodes.get(&id).copied().unwrap_or(id)
     }
 
-    /// Starts `node` with an empty directory and addresses of its own; it waits to be admitted. In this harness the process has the id
-    /// `id`.
+    /// Starts a node with an empty data directory and new addresses, under harness ID `id`. The node waits to be
+    /// admitted.
     pub fn join(&mut self, id: u16, node: u16) {
         self.ports.insert(id, free_ports());
         self.nodes.insert(id, node);
         self.spawn_elsewhere(id, &["--join"]);
     }
 
-    /// Starts or restarts a node whose addresses and directory are not in the configuration.
+    /// Starts or restarts a node whose addresses and data directory are not in the configuration file.
     pub fn spawn_elsewhere(&mut self, id: u16, more: &[&str]) {
         let directory = self.directory().join(format!("elsewhere-{id}"));
         let (http, peer) = (self.http_address(id).to_string(), self.peer_address(id).to_string());
@@ -169,13 +172,13 @@ impl TestCluster {
         self.spawn_with(id, &[&arguments[..], more].concat());
     }
 
-    /// Returns the arguments `members CHANGE NODE` with the addresses of a process.
+    /// Returns the `members CHANGE NODE` arguments, including the process's addresses.
     pub fn change(&self, change: &str, id: u16) -> String {
         let (node, http, peer) = (self.node(id), self.http_address(id), self.peer_address(id));
         format!("members {change} {node} {http} --peer {peer}")
     }
 
-    /// Deletes the data of a node.
+    /// Deletes a node's data directory.
     pub fn wipe(&self, id: u16) {
         fs::remove_dir_all(self.directory().join(format!("data/node-{id}"))).unwrap();
     }
@@ -188,7 +191,7 @@ impl TestCluster {
         self.directory.path().join(format!("node-{id}.log"))
     }
 
-    /// Everything that a node printed and logged.
+    /// Returns a node's combined stdout and stderr.
     pub fn log(&self, id: u16) -> String {
         fs::read_to_string(self.log_path(id)).unwrap_or_default()
     }
@@ -197,7 +200,7 @@ impl TestCluster {
         format!("http://{}", self.http_address(id))
     }
 
-    /// The URLs of the running nodes.
+    /// Returns the URLs of the running nodes.
     pub fn urls(&self) -> Vec<String> {
         self.running().into_iter().map(|id| self.url(id)).collect()
     }
@@ -214,19 +217,19 @@ impl TestCluster {
         self.processes.signal(NodeId(id), signal).unwrap();
     }
 
-    /// kill -9, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self, id: u16) {
         self.processes.kill(NodeId(id)).unwrap();
     }
 
-    /// SIGTERM; the node must stop by itself, with exit code 0.
+    /// Sends SIGTERM and asserts that the node exits with code 0.
     pub async fn stop(&mut self, id: u16) {
         self.signal(id, Signal::TERM);
         let status = self.ended(id).await;
         assert!(status.success(), "node {id} stopped with {status}:\n{}", self.log(id));
     }
 
-    /// Waits until a node has ended by itself.
+    /// Waits for a node to exit on its own.
     pub async fn ended(&mut self, id: u16) -> ExitStatus {
         wait_for(&format!("node {id} ends"), async || self.processes.ended_one(NodeId(id))).await
     }
@@ -241,7 +244,7 @@ impl TestCluster {
         serde_json::from_slice(&body).ok()
     }
 
-    /// Like [`TestCluster::status`], but waits until the node answers: that may take long on a busy machine.
+    /// Like [`TestCluster::status`], but retries until the node responds, which can be slow on a busy machine.
     pub async fn status_of(&self, id: u16) -> NodeStatus {
         wait_for(&format!("node {id} answers"), async || self.status(id).await).await
     }
@@ -251,7 +254,7 @@ impl TestCluster {
         serde_json::from_slice(&body).unwrap()
     }
 
-    /// The token for administrative calls.
+    /// Reads the cluster's admin token.
     pub fn admin_token(&self) -> AdminToken {
         AdminToken::read(&self.directory().join("data/cluster/admin.token")).unwrap()
     }
@@ -264,7 +267,7 @@ impl TestCluster {
         assert_eq!(response.status().as_u16(), 202);
     }
 
-    /// Returns a command that runs the `client` program for this cluster.
+    /// Returns a `client` command configured for this cluster.
     pub fn client_command(&self, arguments: &str) -> tokio::process::Command {
         let mut command = tokio::process::Command::new(crate::paths::binary("client"));
         command.args(arguments.split_whitespace()).arg("--config").arg(self.directory.path().join("cluster.toml"));
@@ -272,37 +275,37 @@ impl TestCluster {
         command
     }
 
-    /// Runs the `client` program. Returns exit code, stdout and stderr.
+    /// Runs the `client` binary and returns its exit code, stdout and stderr.
     pub async fn client(&self, arguments: &str) -> (i32, String, String) {
         let output = self.client_command(arguments).output().await.unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
     }
 
-    /// Runs the `client` program, which must succeed.
+    /// Runs the `client` binary and asserts that it succeeds.
     pub async fn done(&self, arguments: &str) {
         let (code, _, stderr) = self.client(arguments).await;
         assert_eq!(code, 0, "client {arguments}: {stderr}");
     }
 
-    /// Sends JSON to one node.
+    /// Posts JSON to one node with the admin token.
     pub async fn post_json(&self, id: u16, path: &str, json: &str) -> reqwest::Response {
         let request = self.http.post(self.url(id) + path).bearer_auth(self.admin_token().secret());
         let request = request.header("content-type", "application/json");
         request.body(json.to_owned()).send().await.unwrap()
     }
 
-    /// Sends an image to one node.
+    /// Posts an image to one node.
     pub async fn post(&self, id: u16, path: &str, image: Vec<u8>) -> reqwest::Result<reqwest::Response> {
         self.http.post(self.url(id) + path).body(image).send().await
     }
 
-    /// Waits until all running nodes are Active and name the same coordinator, which is one of them.
+    /// Waits until all running nodes are Active and agree on a running coordinator.
     pub async fn settled(&self) -> Leadership {
         self.settled_after(0).await
     }
 
-    /// Like [`TestCluster::settled`], in a term later than `term`.
+    /// Like [`TestCluster::settled`], but requires a term later than `term`.
     pub async fn settled_after(&self, term: u64) -> Leadership {
         let running = self.running();
         wait_for("the cluster settles", async || {
@@ -322,7 +325,7 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until these nodes have applied the same entries, and checks that they hold the same state.
+    /// Waits until the nodes have applied the same entries, then asserts that their state hashes match.
     pub async fn replicas_are_equal(&self, nodes: &[u16]) {
         let hashes = wait_for("all nodes have applied the same entries", async || {
             let mut hashes: Vec<StateHash> = Vec::new();
@@ -336,7 +339,7 @@ impl TestCluster {
         assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
     }
 
-    /// Returns every leadership that one of these nodes announced as won. Fails if a term was won twice.
+    /// Returns the winner of each term, according to these nodes' events. Panics if a term has two winners.
     pub async fn won_terms(&self, nodes: &[u16]) -> BTreeMap<u64, NodeId> {
         let mut won = BTreeMap::new();
         for id in nodes {
@@ -365,8 +368,8 @@ impl Drop for TestCluster {
     }
 }
 
-/// Repeats a write, with the same id, until it is done. A cluster that has heard no majority for a second refuses writes at once, and on a
-/// busy machine the majority may take longer.
+/// Retries a write under the same ID until it has a definite outcome or the deadline passes. A cluster that has lost
+/// quorum for one second rejects writes immediately, which can happen spuriously on a busy machine.
 pub async fn write(users: &Cluster, id: RequestId, batch: &Batch) -> Result<Written, ClientError> {
     let end = now() + DEADLINE;
     loop {

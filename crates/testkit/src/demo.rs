@@ -1,4 +1,4 @@
-//! Runs the `demo` binary in a temporary directory, and checks that it leaves nothing behind.
+//! Runs the `demo` binary in a temporary directory and checks that it cleans up after itself.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::picture;
 use crate::wait::eventually_within;
 
-/// How long any step may take on a busy machine.
+/// Timeout for any step, generous enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(120);
 
 pub struct Place {
@@ -33,8 +33,8 @@ impl Place {
         self.directory.path().join("out")
     }
 
-    /// Returns the demo's command, with its temporary and working directories in this place. It sends small pictures, which cost the
-    /// machine little.
+    /// Returns a demo command whose temporary and working directories are in the sandbox. It uses small images by
+    /// default to limit CPU load.
     pub fn demo(&self, arguments: &[&str]) -> Command {
         let mut command = self.program(&["--seed", "7"]);
         if !arguments.contains(&"--images") {
@@ -44,7 +44,7 @@ impl Place {
         command
     }
 
-    /// Returns the tour's command, in this place.
+    /// Returns a `demo tour` command that runs in the sandbox.
     pub fn tour(&self) -> Command {
         self.program(&["tour"])
     }
@@ -68,7 +68,7 @@ impl Place {
         serde_json::from_str(&fs::read_to_string(self.out().join("report.json")).unwrap()).unwrap()
     }
 
-    /// The secrets of the cluster that runs in this place.
+    /// Returns the secrets of the cluster running in the sandbox.
     pub fn secrets(&self) -> Vec<String> {
         let cluster = fs::read_dir(self.directory.path().join("tmp")).unwrap().next().unwrap().unwrap().path();
         let read = |name| fs::read_to_string(cluster.join("data/cluster").join(name)).unwrap();
@@ -78,7 +78,7 @@ impl Place {
         secrets
     }
 
-    /// Counts the node processes whose command line names this place.
+    /// Counts the node processes whose command line refers to the sandbox.
     pub fn nodes(&self) -> usize {
         let mark = self.directory.path().display().to_string();
         let processes = fs::read_dir("/proc").unwrap().flatten();

@@ -1,24 +1,24 @@
-//! Runs commands as a user who has only an empty home directory.
+//! Runs commands with a clean environment and an isolated home directory.
 
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-/// What a program has printed, and how it ended.
+/// A command's exit code and output.
 pub struct Told {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
-/// Runs a command for somebody who has nothing but this home directory.
+/// Runs a command with `home` as its home and working directory. The only other environment variable is `PATH`.
 pub fn told(mut command: Command, home: &Path, arguments: &str, input: &str) -> Told {
     command.args(arguments.split_whitespace()).env_clear().env("HOME", home).current_dir(home);
     command.env("PATH", std::env::var_os("PATH").unwrap());
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // The program may end without reading its input.
+    // The process may exit without reading its input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
     let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
@@ -33,7 +33,7 @@ impl Told {
         self.stdout
     }
 
-    /// The command failed with this exit code, and one sentence with these words.
+    /// Asserts that the command exited with `code` and printed a one-line error containing `words`.
     #[track_caller]
     pub fn refused(self, code: i32, words: &str) {
         assert_eq!(self.code, Some(code), "{}", self.stderr);

@@ -1,4 +1,4 @@
-//! Helpers for tests of the key-value store.
+//! Helpers for key-value store tests.
 
 use std::process::{Command, Output, Stdio};
 
@@ -9,14 +9,14 @@ use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
 use crate::TestCluster;
 
-/// Runs `client` on the cluster.
+/// Runs the `client` binary against the cluster.
 pub fn client(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let config = cluster.directory().join("cluster.toml");
     let mut command = Command::new(crate::paths::binary("client"));
     command.args(arguments).arg("--config").arg(config).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Checks that the program ended with this code and printed this line.
+/// Asserts the process's exit code and stdout.
 #[track_caller]
 pub fn check(output: &Output, code: i32, stdout: &str) {
     let error = String::from_utf8_lossy(&output.stderr);
@@ -24,7 +24,7 @@ pub fn check(output: &Output, code: i32, stdout: &str) {
     assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), stdout, "{error}");
 }
 
-/// Opens the client library for these nodes.
+/// Creates a library client for the given nodes.
 pub fn library(cluster: &TestCluster, nodes: &[u16]) -> Cluster {
     let addresses = nodes.iter().map(|node| cluster.url(*node).parse().unwrap()).collect();
     Cluster::new(ClientSettings::new(addresses, 7)).unwrap()

@@ -26,10 +26,11 @@ pub use cli_fixture::Story;
 pub use cluster::{PATIENT, TestCluster, write};
 pub use wait::{DEADLINE, wait_for};
 
-/// Every stress test holds this lock: for writing if it measures time and needs the machine to itself, otherwise for reading.
+/// Held by every stress test: exclusively by timing-sensitive tests that need the host to themselves, and shared by the
+/// rest.
 pub static MACHINE: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
 
-/// Reads a number from the environment, by which a test can be scaled up.
+/// Reads a numeric environment variable, used to scale up a test.
 pub fn from_environment(name: &str, default: u64) -> u64 {
     let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"));
     std::env::var(name).map_or(default, parse)

@@ -1,9 +1,9 @@
-//! Whatever happens to its nodes, the ledger looks like a single store. Many callers write and read few keys on real processes. Meanwhile
-//! a nemesis kills, pauses, fails and partitions the nodes, delays their messages or loses the large ones, sets their clocks wrong and
-//! restores old data. Then every answer is checked by its commit index.
+//! Linearizability test of the ledger on real processes. Many clients read and write a few keys while a nemesis kills,
+//! pauses, fails and partitions nodes, delays messages, drops large packets, skews clocks and restores stale data. The
+//! history is then checked by commit index.
 //!
-//! `HISTORIES=200 OPERATIONS=10000 cargo test --release --test stress linearizability -- --nocapture` gives the full figures. `SEED=7`
-//! repeats the strikes of the nemesis, though not their exact moments.
+//! For a full run, use `HISTORIES=200 OPERATIONS=10000 cargo test --release --test stress linearizability --
+//! --nocapture`. `SEED=7` reproduces the nemesis's fault sequence, but not its exact timing.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ use crate::nemesis::Nemesis;
 const KEYS: usize = 8;
 const COUNTERS: usize = 2;
 
-/// After this time the outcome of a call counts as unknown. One caller in ten waits only briefly, because a history should have unknown
-/// outcomes.
+/// Timeout after which a call's outcome is unknown. One client in ten uses the short timeout, so that histories include
+/// unknown outcomes.
 const PATIENCE: Duration = Duration::from_secs(5);
 const LITTLE_PATIENCE: Duration = Duration::from_millis(300);
 
-/// A caller: its connections, and the last value that it saw, which it needs for compare-and-swap.
+/// A test client. It remembers the last value that it read, for compare-and-swap.
 struct Caller {
     number: usize,
     users: Cluster,
@@ -50,7 +50,7 @@ impl Caller {
         for round in 0..count {
             let made = self.call(round).await;
             if made.iter().all(|call| call.answer.is_none()) {
-                // If no node answers, calls would end at once, one after another, and show nothing.
+                // Back off: with no node responding, calls would fail in a tight loop and test nothing.
                 tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..250))).await;
             }
             calls.extend(made);
@@ -58,7 +58,7 @@ impl Caller {
         calls
     }
 
-    /// Makes a call, or two in one message.
+    /// Makes one call, or two in a bulk request.
     async fn call(&mut self, round: usize) -> Vec<Call> {
         let key = format!("k{}", self.rng.random_range(0..KEYS));
         let counter = format!("n{}", self.rng.random_range(0..COUNTERS));
@@ -128,7 +128,7 @@ impl Caller {
         (Question::Write(asked), answer)
     }
 
-    /// Writes, and reads a key in the same message.
+    /// Sends a write and a read in one bulk request.
     async fn write_and_get(
         &mut self,
         round: usize,
@@ -192,7 +192,7 @@ fn done(written: Written) -> Answer {
     Answer { commit: written.commit, revision: written.revision, told: Told::Done(written.results) }
 }
 
-/// What a refusal says of the ledger, if it comes from there.
+/// Converts an error into a response if the ledger itself rejected the write.
 fn refused(problem: Problem) -> Option<Answer> {
     match problem.code {
         ProblemCode::Conflict => Some(Answer {
@@ -205,7 +205,7 @@ fn refused(problem: Problem) -> Option<Answer> {
     }
 }
 
-/// Runs one history, and checks it.
+/// Records and checks one history.
 pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
     println!("SEED={seed}: {nodes} nodes, {operations} calls of {concurrency} callers");
     let start = time::now();
@@ -218,7 +218,7 @@ pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
             tokio::spawn(caller.calls(each))
         })
         .collect();
-    // However short the history is, it includes a leader kill.
+    // Ensure that even the shortest history includes a leader kill.
     nemesis.rest().await;
     let leader = cluster.settled().await.node.0;
     nemesis.kill(&mut cluster, &[leader]).await;
@@ -245,7 +245,7 @@ pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
     let took = time::now().since(start);
     let check = time::now();
     let summary = by_index::check(&calls).unwrap_or_else(|why| {
-        // No run repeats the exact moments of another, so the history must be kept.
+        // Timing is not reproducible, so save the history.
         let kept = crate::paths::artifact(&format!("history-{seed}.txt"));
         std::fs::write(&kept, format!("{calls:#?}")).unwrap();
         panic!("SEED={seed}: {why}; the history is in {}", kept.display())

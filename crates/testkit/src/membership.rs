@@ -18,24 +18,25 @@ use crate::{TestCluster, picture, wait_for};
 
 pub const WRITERS: u64 = 3;
 
-/// How long a call may take on a busy machine. A change that delays the writers for longer is as bad as one that fails their calls.
+/// Latency bound for a call, generous enough for a busy machine. A membership change that stalls writers for longer
+/// counts as a failure.
 pub const LONGEST_CALL: Duration = Duration::from_secs(10);
 
-/// Several callers that write and one that seals, on a cluster whose members change. No call may fail.
+/// Background load for membership tests: several writers and one sealing client. No call may fail.
 pub struct Load {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<Result<Done, String>>>,
     users: Cluster,
 }
 
-/// What was done for one caller, and its longest wait.
+/// One worker's completed operations and maximum latency.
 pub struct Done {
     keys: Vec<String>,
     longest: Duration,
 }
 
 impl Load {
-    /// Starts callers at these nodes. They keep these addresses, whatever the configuration becomes.
+    /// Starts clients for these nodes. They keep using the same addresses even if the configuration changes.
     pub fn start(cluster: &TestCluster, nodes: &[u16], seed: u64) -> Load {
         println!("seed {seed}");
         let addresses: Vec<_> = nodes.iter().map(|node| cluster.url(*node).parse().unwrap()).collect();
@@ -47,7 +48,7 @@ impl Load {
         Load { stop, tasks, users: users(seed + 100) }
     }
 
-    /// Ends the load. Checks that every call was answered and that every acknowledged key is there.
+    /// Stops the load, then asserts that every call succeeded and every acknowledged key is present.
     pub async fn end(self) {
         self.stop.store(true, Ordering::Relaxed);
         let (mut calls, mut longest) = (0, Duration::ZERO);
@@ -99,7 +100,7 @@ pub async fn seal(users: Cluster, stop: Arc<AtomicBool>) -> Result<Done, String>
     Ok(done)
 }
 
-/// The members as the leader shows them.
+/// Returns the membership as reported by the leader.
 pub async fn members(cluster: &TestCluster) -> Members {
     wait_for("the leader shows the members", async || {
         let (code, stdout, _) = cluster.client("members -o json").await;
@@ -117,13 +118,13 @@ pub async fn voters(cluster: &TestCluster) -> Vec<(u16, String)> {
     of(members(cluster).await)
 }
 
-/// Waits until the new process answers; then it waits to be admitted.
+/// Waits until a new process responds to status requests and is ready to be admitted.
 pub async fn waits(cluster: &TestCluster, id: u16) {
     wait_for("the new node answers", async || cluster.status(id).await).await;
 }
 
-/// Changes the members, and returns the output of the program. If a voter or a hand-over is late for a moment, the change is refused with
-/// nothing done, and is tried again.
+/// Runs a membership command and returns its stderr. Retries if the change is rejected without effect because a voter
+/// or a leadership transfer is briefly delayed.
 pub async fn make(cluster: &TestCluster, arguments: &str) -> String {
     wait_for(arguments, async || {
         let (code, _, stderr) = cluster.client(arguments).await;
@@ -134,7 +135,7 @@ pub async fn make(cluster: &TestCluster, arguments: &str) -> String {
     .await
 }
 
-/// Checks that a removed node has stopped, with its own exit code and one line that gives the reason.
+/// Asserts that a removed node exits with the dedicated exit code and logs the reason exactly once.
 pub async fn has_stopped_as_removed(cluster: &mut TestCluster, id: u16) {
     assert_eq!(cluster.ended(id).await.code(), Some(5), "{}", cluster.log(id));
     let lines = cluster.log(id);
@@ -142,7 +143,7 @@ pub async fn has_stopped_as_removed(cluster: &mut TestCluster, id: u16) {
     assert_eq!(lines.matches(&line).count(), 1, "{lines}");
 }
 
-/// Returns a follower, by the id of its process. There must be at least three nodes.
+/// Returns the harness ID of a follower. Requires at least three nodes.
 pub async fn follower(cluster: &TestCluster) -> u16 {
     let leader = cluster.settled().await.node.0;
     cluster.running().into_iter().find(|id| cluster.node(*id) != leader).unwrap()

@@ -7,12 +7,12 @@ fn profile_directory() -> PathBuf {
     std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
 }
 
-/// The path of `client`, `cloud-node` or `demo`.
+/// Returns the path of the `client`, `cloud-node` or `demo` binary.
 pub fn binary(name: &str) -> PathBuf {
     std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or_else(|| profile_directory().join(name), PathBuf::from)
 }
 
-/// A file in `target/tmp`, which outlives the test run.
+/// Returns a path in `target/tmp`, which outlives the test run.
 pub fn artifact(name: &str) -> PathBuf {
     let directory = profile_directory().with_file_name("tmp");
     std::fs::create_dir_all(&directory).unwrap();

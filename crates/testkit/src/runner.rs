@@ -5,12 +5,12 @@ use std::process::{Command, Output};
 
 use crate::TestCluster;
 
-/// Runs `cloud-node` for this cluster. Returns its exit code and its output.
+/// Runs `cloud-node` for this cluster and returns its exit code and combined output.
 pub fn cloud_node(cluster: &TestCluster, arguments: &str) -> (i32, String) {
     told(arguments, command(cluster, arguments).output().unwrap())
 }
 
-/// Like [`cloud_node`], while the test goes on.
+/// Async version of [`cloud_node`], so the test can do other work concurrently.
 pub async fn meanwhile(cluster: &TestCluster, arguments: &str) -> (i32, String) {
     told(arguments, tokio::process::Command::from(command(cluster, arguments)).output().await.unwrap())
 }
@@ -27,14 +27,14 @@ pub fn told(arguments: &str, Output { status, stdout, stderr }: Output) -> (i32,
     (status.code().unwrap(), text)
 }
 
-/// Returns the process id of a node that the runner has started.
+/// Returns the PID of a node started by the runner.
 pub fn pid(cluster: &TestCluster, node: u16) -> Option<i32> {
     let (_, text) = cloud_node(cluster, "ready");
     let line = text.lines().find(|line| line.starts_with(&format!("node {node}  ready (pid ")))?;
     line.split("(pid ").nth(1)?.trim_end_matches(')').parse().ok()
 }
 
-/// Stops the runner when it is dropped, so also when the test fails.
+/// Runs `cloud-node down` on drop, including when the test fails.
 pub struct Down<'a>(pub &'a TestCluster);
 
 impl Drop for Down<'_> {

@@ -1,11 +1,11 @@
-//! Checks JSON against the schema that is documented for it.
+//! Validates JSON against its documented schema.
 
 use boon::{Compiler, Draft, Schemas};
 use serde_json::Value;
 
 const ADDRESS: &str = "https://localhost/schema";
 
-/// Returns where a value violates the schema; `None` if it is valid.
+/// Describes how `value` violates `schema`, or returns `None` if it is valid.
 pub fn fault(schema: &Value, value: &Value) -> Option<String> {
     let (mut schemas, mut compiler) = (Schemas::new(), Compiler::new());
     compiler.set_default_draft(Draft::V2020_12);

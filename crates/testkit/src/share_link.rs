@@ -13,11 +13,11 @@ use serde_json::Value;
 
 use crate::{DEADLINE, Story, wait_for};
 
-/// A link, used by a program instead of the page.
+/// An HTTP client for one share link, standing in for the share page.
 pub struct Opened {
     http: reqwest::Client,
     secret: LinkSecret,
-    /// The ports for links of all nodes.
+    /// Each node's share link base URL.
     nodes: Vec<String>,
 }
 
@@ -56,7 +56,7 @@ impl Opened {
         serde_json::from_slice(&self.secret.list_key().open_one_of_several(&list).unwrap()).unwrap()
     }
 
-    /// The header of the link's only picture, in base64.
+    /// Returns the base64-encoded header of the link's only image.
     pub async fn header(&self) -> String {
         let list = self.list().await;
         let picture = &list["pictures"][0];
@@ -67,7 +67,7 @@ impl Opened {
         BASE64_STANDARD.encode(&locked[..length as usize])
     }
 
-    /// Asks for a view until some node decides.
+    /// Requests a view, retrying across nodes until one gives a final response.
     pub async fn view(&self, header: &str, id: u128) -> Result<LinkView, Problem> {
         let asked = LinkViewRequest { header: header.to_owned(), id: RequestId(id.to_be_bytes()) };
         let turn = std::cell::Cell::new(id as usize);

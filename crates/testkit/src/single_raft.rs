@@ -1,4 +1,4 @@
-//! A cluster of one member, which runs Raft alone. It connects to no node, and no node connects to it.
+//! A single-member Raft cluster with no networking.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use image_cloud_node::raft::{ProposeError, RaftNode, RaftSettings, RaftTransport
 
 use crate::wait::{DEADLINE, wait_for};
 
-/// The transport of a cluster of one, which has no peer to call.
+/// A transport whose calls always time out, since a single-member cluster has no peers.
 pub struct Nobody;
 
 impl RaftTransport for Nobody {
@@ -31,13 +31,13 @@ impl RaftTransport for Nobody {
     }
 }
 
-/// An address at which no node ever looks for this one.
+/// Returns placeholder addresses that are never dialed.
 pub fn nowhere() -> Place {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
     Place::new(address, address)
 }
 
-/// Starts the node and waits until it leads.
+/// Starts the node and waits until it is the leader.
 pub async fn lead(settings: RaftSettings) -> RaftNode {
     let member = settings.member;
     let deadline = now() + DEADLINE;
@@ -51,17 +51,18 @@ pub async fn lead(settings: RaftSettings) -> RaftNode {
             raft.group().campaign(Campaign::PreVote, None).await
         };
         match asked {
-            // The view may lag behind an earlier turn of this loop, and a busy disk may delay both.
+            // The view may lag behind an earlier iteration of this loop, and a busy disk can delay both calls.
             Ok(()) | Err(CampaignError::AlreadyInitialised { .. } | CampaignError::Hung(_)) => {}
             Err(error) => panic!("it does not campaign: {error}"),
         }
-        // A refused campaign does not change the view, so this wait needs a limit.
+        // A rejected campaign does not change the view, so this wait needs a timeout.
         let _ = tokio::time::timeout(Duration::from_millis(50), views.changed()).await;
     }
     raft
 }
 
-/// Repeats a write until it is done. Writes that wait behind a stalled disk are refused, and writes with the same id are done once.
+/// Retries a write until it commits. Writes queued behind a stalled disk are rejected, and retries are deduplicated by
+/// request ID.
 pub async fn write(raft: &RaftNode, write: Write) {
     wait_for("the write is done", async || match raft.write(write.clone()).await {
         Err(ProposeError::NoQuorum | ProposeError::Unknown(_)) => None,

@@ -1,4 +1,4 @@
-//! Users with their own keys. They build each request by hand, so that a test can alter any byte of it.
+//! Test users with their own keys. Requests are built manually so that tests can alter any byte.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{TestCluster, wait_for};
 
-/// A request id that no other request of this process has.
+/// Returns a request ID that is unique within this process.
 pub fn fresh_id() -> RequestId {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -33,13 +33,13 @@ pub fn fresh_id() -> RequestId {
 pub struct Person {
     pub name: String,
     pub secret: UserSecret,
-    /// The user's id, which stays the same when the keys change.
+    /// The user ID, which is stable across key rotation.
     pub user: UserId,
     pub cluster: ClusterId,
     pub http: reqwest::Client,
 }
 
-/// A request, each part of which a test may change before it is sent.
+/// A signed request whose parts can be modified before it is sent.
 pub struct Asked {
     pub method: &'static str,
     pub path: String,
@@ -50,12 +50,12 @@ pub struct Asked {
 }
 
 impl Person {
-    /// Registers a user. `number` determines the keys.
+    /// Registers a user whose keys are derived from `number`.
     pub async fn register(cluster: &TestCluster, name: &str, number: u8) -> Person {
         let identity = cluster_identity(cluster).await;
         let secret = UserSecret::from_bytes(&[number; 64]);
         let user = secret.public().user();
-        // No redirects: the HTTP library would follow them without the signature.
+        // Disable redirects, because the HTTP client would follow them without the signature.
         let none = reqwest::redirect::Policy::none();
         let http = reqwest::Client::builder().timeout(Duration::from_secs(5)).redirect(none).build().unwrap();
         let person = Person { name: name.to_owned(), secret, user, cluster: identity.cluster_id, http };
@@ -65,12 +65,12 @@ impl Person {
         person
     }
 
-    /// Builds a request that the user signs now.
+    /// Builds a request signed with the current time.
     pub fn ask(&self, method: &'static str, path: &str, body: Vec<u8>, id: RequestId) -> Asked {
         self.ask_at(method, path, body, id, time::unix_millis())
     }
 
-    /// Builds a request that is signed with the time `at`, in Unix milliseconds.
+    /// Builds a request signed with the given timestamp, in Unix milliseconds.
     pub fn ask_at(&self, method: &'static str, path: &str, body: Vec<u8>, id: RequestId, at: u64) -> Asked {
         let request = SignedRequest {
             cluster: self.cluster,
@@ -90,7 +90,7 @@ impl Person {
         self.ask("POST", path, serde_json::to_vec(body).unwrap(), id)
     }
 
-    /// Sends a request to one node, and follows its redirect to the leader.
+    /// Sends a request to one node and parses the JSON response. Does not follow redirects.
     pub async fn send<T: DeserializeOwned>(&self, base: &str, asked: &Asked) -> Result<T, Problem> {
         let bytes = self.send_for_bytes(base, asked).await?;
         Ok(serde_json::from_slice(&bytes).unwrap())
@@ -113,7 +113,7 @@ impl Person {
         if is_done { Ok(bytes.to_vec()) } else { Err(serde_json::from_slice(&bytes).unwrap()) }
     }
 
-    /// Repeats a request, signed anew each time, until it is done or refused for good.
+    /// Retries a request, re-signing it each time, until it succeeds or fails with a non-retryable error.
     pub async fn until_decided<T: DeserializeOwned>(
         &self,
         cluster: &TestCluster,
@@ -124,7 +124,7 @@ impl Person {
         self.until_decided_at(&cluster.urls(), path, body, id).await
     }
 
-    /// Like [`Person::until_decided`], at these nodes.
+    /// Like [`Person::until_decided`], but only contacts the given nodes.
     pub async fn until_decided_at<T: DeserializeOwned>(
         &self,
         urls: &[String],
@@ -160,7 +160,7 @@ impl Person {
         self.until_decided(cluster, path, body, id).await.unwrap()
     }
 
-    /// Has a node seal a picture; `query` sets the rights.
+    /// Seals an image on one node. `query` sets the rights.
     pub async fn seal(&self, base: &str, original: &[u8], query: &str) -> Result<Vec<u8>, Problem> {
         let path = format!("/api/v1/images/seal?name=photo.png{query}");
         wait_for("the node seals", async || {
@@ -173,7 +173,7 @@ impl Person {
         .await
     }
 
-    /// Sends an action on an image, such as a view.
+    /// Submits an action on an image, such as a view.
     pub async fn act(
         &self,
         cluster: &TestCluster,
@@ -189,14 +189,14 @@ impl Person {
         self.until_decided(cluster, route::LOOK, &body, fresh_id()).await
     }
 
-    /// Returns the image's key from an answer, if it was released to this user.
+    /// Extracts the image key from a response, if it was released to this user.
     pub fn key_in(&self, answer: &RightsAnswer, id: RequestId) -> Option<Released> {
         let sealed = BASE64_STANDARD.decode(answer.key.as_ref()?).unwrap();
         let purpose = SealedFor::Release { cluster: self.cluster, image: answer.image, user: self.user, id };
         codec::decode(&identity::open(&sealed, &self.secret, &purpose)?).ok()
     }
 
-    /// Spends a view and opens the picture.
+    /// Spends a view and unseals the image.
     pub async fn view(&self, cluster: &TestCluster, sealed: &[u8]) -> Result<Vec<u8>, Problem> {
         let id = fresh_id();
         let answer = self.act(cluster, &header_of(sealed), ImageAction::View, id).await?;
@@ -218,7 +218,7 @@ pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentity {
     .await
 }
 
-/// The header of a sealed picture.
+/// Returns the header of a sealed image.
 pub fn header_of(sealed: &[u8]) -> Vec<u8> {
     image::header_of(sealed, &Limits::default()).unwrap().as_bytes().to_vec()
 }

@@ -1,13 +1,14 @@
-//! Waits for conditions, with a deadline. The failure message names the condition.
+//! Polls for conditions with a timeout. The failure message describes the condition.
 
 use std::time::Duration;
 
 use image_cloud_base::time::{Moment, now};
 
-/// How long any condition may take on a busy machine.
+/// Default timeout for a condition, generous enough for a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The polling interval grows between these bounds, so that short waits end promptly and long ones cost little CPU time.
+/// The polling interval grows between these bounds, so that short waits end promptly and long ones cost little CPU
+/// time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -15,8 +16,8 @@ fn poll_interval(started: Moment) -> Duration {
     (now().since(started) / 5).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
-/// Returns the path of a test as its program's command line expects it: without the program's name. Some tests run themselves again in a
-/// process of their own.
+/// Returns a test's path without the crate name, as the test binary's filter expects it. Used by tests that re-execute
+/// themselves in a subprocess.
 pub fn full_name(module: &str, test: &str) -> String {
     let (_program, path) = module.split_once("::").expect("tests are in modules");
     format!("{path}::{test}")
@@ -34,13 +35,13 @@ pub async fn wait_for<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<
     }
 }
 
-/// Like [`wait_for`], for a thread that may block.
+/// Blocking version of [`wait_for`].
 #[track_caller]
 pub fn eventually<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
     eventually_within(DEADLINE, what, condition)
 }
 
-/// Like [`eventually`], with another deadline.
+/// Like [`eventually`], with a custom timeout.
 #[track_caller]
 pub fn eventually_within<T>(limit: Duration, what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let started = now();

@@ -1,4 +1,5 @@
-//! Local pages (`client serve`, `client dashboard`) as a script or another local account would call them.
+//! Helpers for calling the local web UIs (`client serve`, `client dashboard`) as a script or another local account
+//! would.
 
 use std::process::Stdio;
 
@@ -6,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-/// A command that serves a page. It is killed when this is dropped.
+/// A process that serves a page. It is killed on drop.
 pub struct ServedPage {
     /// The printed address, including the access code.
     pub address: String,
@@ -21,7 +22,7 @@ impl ServedPage {
         ServedPage { address: address.trim().to_owned(), _process: process }
     }
 
-    /// Sends a POST request as the page's script does. It must succeed.
+    /// Sends a POST request as the page's script would, and asserts that it succeeds.
     pub async fn post(&self, path: &str, body: Vec<u8>) -> reqwest::Response {
         let (address, code) = self.address.split_once('#').unwrap();
         let request = reqwest::Client::new().post(format!("{address}api/{path}")).header("x-code", code);
@@ -41,7 +42,8 @@ pub async fn raw_status(host: &str, method: &str, path: &str, headers: &str) -> 
     str::from_utf8(&status_line[9..]).unwrap().parse().unwrap()
 }
 
-/// `path` with percent-encoding, doubled slashes and dot segments. `path` must start with a slash and a letter.
+/// Returns variants of `path` with percent-encoding, doubled slashes and dot segments. `path` must start with a slash
+/// followed by an alphabetic character.
 pub fn spellings(path: &str) -> Vec<String> {
     let encode = |text: &str| text.bytes().map(|byte| format!("%{byte:02x}")).collect::<String>();
     let (directory, last) = path.rsplit_once('/').unwrap();
@@ -61,7 +63,8 @@ pub fn spellings(path: &str) -> Vec<String> {
     ]
 }
 
-/// Asserts that every route registered in `source` requires the access code of the page at `address`, however its path is spelled.
+/// Asserts that every route registered in `source` requires the access code of the page at `address`, for every variant
+/// of its path.
 pub async fn assert_routes_require_code(address: &str, source: &str) {
     let (host, code) = address.trim_start_matches("http://").split_once("/#").unwrap();
     let routes: Vec<(&str, &str)> = source.split(".route(\"").skip(1).filter_map(|rest| rest.split_once('"')).collect();

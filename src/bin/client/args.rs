@@ -1,4 +1,4 @@
-//! The command line of `client`: its commands, their groups in the help, and the function that runs each.
+//! The `client` CLI definition: subcommands, help groups and dispatch.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 unavailable, 5 denied, 6 damaged, 130 interrupted. Data goes to stdout, talk to \
 stderr. With -o json an error is JSON as well, in the last line of stderr, unless the arguments cannot be parsed. NO_COLOR and RUST_LOG are respected.";
 
-/// The commands by group, as the help lists them: clap has no groups of commands.
+/// Subcommand groups for the help text, since clap does not support grouping subcommands.
 const GROUPS: [(&str, &str); 6] = [
     (
         "Pictures",
@@ -57,7 +57,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("Faults", "fail partition slow heal"),
 ];
 
-/// Locks pictures to the people you name, and runs the cluster that keeps count
+/// Encrypt and share images with view limits, and manage the cluster that enforces them
 #[derive(Debug, Parser)]
 #[command(name = "client", version, max_term_width = 100, before_help = EXAMPLES, after_help = EXIT_CODES)]
 pub struct Cli {
@@ -65,85 +65,85 @@ pub struct Cli {
     pub command: Command,
     #[command(flatten)]
     pub target: TargetArguments,
-    /// The form of the command's result, and so of its error.
+    /// The output format for results and errors.
     #[arg(skip)]
     pub format: Format,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Lock a picture: only those whom you name can open it
+    /// Encrypt an image for specific recipients
     Encrypt(encrypt::Arguments),
-    /// Open a locked picture: spends one of your views
+    /// Decrypt an image, using one of your views
     View(view::Arguments),
-    /// Show what you have left; for the owner, what everybody has
+    /// Show your permissions (all recipients' if you own the image)
     Rights(rights::RightsArguments),
-    /// Give somebody more views
+    /// Grant a user more views
     Grant(rights::GrantArguments),
-    /// Set how many views somebody has left
+    /// Set a user's remaining views
     Quota(rights::QuotaArguments),
-    /// Take back all views that somebody has left
+    /// Revoke a user's remaining views
     Revoke(rights::RevokeArguments),
-    /// Set when the rights to a picture end
+    /// Set when an image's permissions expire
     Expire(rights::ExpireArguments),
-    /// Allow or forbid that leased views are given back
+    /// Allow or forbid returning leased views
     Returns(rights::ReturnsArguments),
-    /// Give up the views that you have left
+    /// Discard your remaining views
     Burn(rights::BurnArguments),
-    /// Show who opened a picture when, and what was changed
+    /// Show an image's view and permission history
     Views(view_history::ViewsArguments),
-    /// Show your pictures
+    /// List your images
     Images(view_history::ImagesArguments),
-    /// Check a picture's audit chain
+    /// Verify an image's audit chain
     Audit(view_history::AuditArguments),
-    /// Pay views in advance, to spend them where no node answers
+    /// Reserve views for offline use
     Lease(lease::Arguments),
-    /// Show what a locked picture tells to everyone
+    /// Show an encrypted image's public metadata
     Inspect(inspect::Arguments),
-    /// Open a locked picture here, with the cluster's key
+    /// Decrypt an image locally with the cluster key
     Decrypt(decrypt::Arguments),
-    /// Write names and a quota into a picture: a mark, no secret
+    /// Embed user names and a quota in an image (not secret)
     Label(label::Arguments),
-    /// Print the label of a labelled picture as JSON
+    /// Print an image's label as JSON
     ReadLabel(read_label::Arguments),
-    /// Show how long a label a picture can carry
+    /// Show the maximum label size for an image
     Capacity(capacity::Arguments),
-    /// Have pictures locked that are made for it (`client 1 5`)
+    /// Send test images for encryption (`client 1 5`)
     Send(send::Arguments),
-    /// Lock pictures for people, and offer them the files
+    /// Encrypt images and offer them to recipients
     Share(share::Arguments),
-    /// Put pictures into an album, which people may see as a whole
+    /// Create, edit and share albums
     Album(album::Arguments),
-    /// Show your links to pictures
+    /// List your share links
     Links(share_links::Arguments),
-    /// Show the gallery in a browser, and hand out your offers
+    /// Serve the web gallery and the images you have offered
     Serve(serve::Arguments),
-    /// Get the pictures that others offer you
+    /// Download images that were offered to you
     Fetch(fetch::Arguments),
-    /// Ask the owner of a locked picture for views
+    /// Request views from an image's owner
     Request(inbox::RequestArguments),
-    /// Show who asks for views, and what is offered to you
+    /// List view requests and offers
     Inbox(inbox::InboxArguments),
-    /// Give the views that somebody asked for
+    /// Approve a view request
     Approve(inbox::ApproveArguments),
-    /// Say no to a request or an offer
+    /// Decline a request or an offer
     #[command(alias = "decline")]
     Refuse(inbox::CloseArguments),
-    /// Take back a request, an offer or a link of yours
+    /// Withdraw your request, offer or share link
     Withdraw(inbox::CloseArguments),
-    /// Join a cluster, with the line that you were sent
+    /// Join a cluster with an invitation code
     Join(join::Arguments),
-    /// Become a user: makes your keys on this machine
+    /// Create keys on this machine and register a user
     Register(register::Arguments),
-    /// Show whose keys are used, and whether they count
+    /// Show the current user and whether the keys are valid
     Whoami(whoami::Arguments),
-    /// Show all users
+    /// List all users
     Users(manage::UsersArguments),
-    /// Print a line with which somebody can join
+    /// Create an invitation code
     Invite(manage::InviteArguments),
-    /// Shut a user out for good
+    /// Permanently ban a user
     Expel(manage::ExpelArguments),
-    /// Make new keys, copy them, take them from elsewhere
+    /// Rotate, export, import or reset keys
     Keys(keys::Arguments),
     /// Set a key
     #[command(visible_alias = "write", aliases = ["store", "STORE"])]
@@ -151,56 +151,55 @@ pub enum Command {
     /// Print the value of a key
     #[command(visible_alias = "read", aliases = ["retrieve", "RETRIEVE"])]
     Get(kv::GetArguments),
-    /// Remove a key
+    /// Delete a key
     Delete(kv::DeleteArguments),
     /// List keys and values
     List(kv::ListArguments),
     /// Set a key only if it has the expected value
     Cas(kv::CasArguments),
-    /// Add to a number, never below a floor
+    /// Add to a counter, with an optional lower bound
     Incr(kv::IncrArguments),
-    /// Show changes of keys as they happen
+    /// Stream changes to keys
     Watch(kv::WatchArguments),
-    /// Show all nodes
+    /// Show the status of all nodes
     Status(status::Arguments),
-    /// Show the cluster in a browser: who leads, and why
+    /// Serve a live web dashboard of the cluster
     Dashboard(dashboard::Arguments),
-    /// Show who leads
+    /// Show the current coordinator
     Leader(hash::LeaderArguments),
-    /// Show what the cluster has agreed on, entry by entry
+    /// Show the Raft log of each node
     Log(log::Arguments),
-    /// Show what happened at the nodes
+    /// Show recent node events
     Events(events::EventsArguments),
-    /// Show why this node leads: who called for it, loads, votes
+    /// Explain an election: initiator, loads and votes
     ExplainElection(events::ExplainArguments),
-    /// Show who belongs to the cluster; add, replace, remove nodes
+    /// List, add, replace or remove cluster members
     Members(members::Arguments),
-    /// Show whether all replicas are equal
+    /// Compare the state hashes of all replicas
     Hash(hash::HashArguments),
-    /// Have a node hand over, finish its jobs and stand by
+    /// Drain a node and put it on standby
     #[command(aliases = ["SHUTDOWN"])]
     Shutdown(shutdown::ShutdownArguments),
-    /// Let a node that stands by take part again
+    /// Reactivate a standby node
     #[command(aliases = ["RESTART"])]
     Restart(shutdown::RestartArguments),
-    /// Save all that the cluster keeps to a file, while it runs
+    /// Back up the running cluster to a file
     Backup(backup::Arguments),
-    /// Show how far an upgrade is, and finish it
+    /// Show the progress of an upgrade, or finish it
     Upgrade(upgrade::Arguments),
-    /// Type these commands one after another
+    /// Start an interactive shell
     Shell(shell::Arguments),
-    /// Make a node fail for a while: it ignores all communication
+    /// Simulate a temporary node failure
     Fail(fail::Arguments),
-    /// Cut links between nodes
+    /// Simulate a network partition
     Partition(partition::Arguments),
-    /// Delay and lose messages between nodes
+    /// Simulate network latency and packet loss
     Slow(slow::Arguments),
-    /// Make all links whole again
+    /// Clear all simulated link faults
     Heal(heal::Arguments),
 }
 
 impl Command {
-    /// Runs the command.
     pub async fn run(self, target: &TargetArguments) -> Result<(), CommandError> {
         match self {
             Command::Send(arguments) => send::run(arguments, target).await,
@@ -270,7 +269,7 @@ impl Command {
     }
 }
 
-/// The command line. Its help lists the commands in groups; clap writes the rest.
+/// Builds the clap command, with a help template that groups the subcommands.
 pub fn command_line() -> clap::Command {
     let command_line = with_build(with_home(Cli::command()));
     let mut commands = String::new();
@@ -289,12 +288,12 @@ pub fn command_line() -> clap::Command {
     command_line.help_template(template.replace("COMMANDS", &commands))
 }
 
-/// Parses the arguments, program name first. `client 1 5` is read as `client send 1 5`.
+/// Parses the arguments, including the program name. `client 1 5` is parsed as `client send 1 5`.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     parse_with(command_line(), arguments)
 }
 
-/// Like [`parse`], with a command line that has other defaults.
+/// Like [`parse`], with a caller-provided clap command, e.g. one with different defaults.
 pub fn parse_with(
     mut command_line: clap::Command,
     arguments: impl IntoIterator<Item = OsString>,
@@ -309,13 +308,13 @@ pub fn parse_with(
     Ok(Cli { format: format_of(&matches), target, ..cli })
 }
 
-/// Returns the value of `--keys`, if the command has this flag.
+/// Returns the value of `--keys`, if the subcommand has that flag.
 fn keys_of(matches: &ArgMatches) -> Option<PathBuf> {
     let keys = matches.try_get_one::<PathBuf>("keys").ok().flatten();
     keys.cloned().or_else(|| keys_of(matches.subcommand()?.1))
 }
 
-/// Returns the value of `-o`, if the command takes a format there and not a file.
+/// Returns the value of `-o` if the subcommand uses it for a format rather than a file.
 fn format_of(matches: &ArgMatches) -> Format {
     let format = matches.try_get_one::<Format>("output").ok().flatten();
     match (format, matches.subcommand()) {
@@ -325,7 +324,7 @@ fn format_of(matches: &ArgMatches) -> Format {
     }
 }
 
-/// Returns the position of the first argument that is neither a flag nor a flag's value, if it is a number: there `send` was left out.
+/// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
 fn number_in_place_of_a_command(arguments: &[OsString]) -> Option<usize> {
     let command = Cli::command();
     let takes_value = |argument: &str| {
@@ -595,7 +594,7 @@ mod tests {
         assert!(command("client encrpyt").unwrap_err().to_string().contains("'encrypt'"));
     }
 
-    /// Clap does not wrap the list of commands, so each line must fit a terminal of 80 columns.
+    /// Clap does not wrap the subcommand list, so each line must fit in 80 columns.
     #[test]
     fn the_help_lists_every_command_once_in_a_group() {
         let help = command("client --help").unwrap_err().to_string();
@@ -611,8 +610,8 @@ mod tests {
         }
     }
 
-    /// Clap wraps paragraphs to the terminal's width, so they have no line breaks of their own. Examples are not wrapped, so each line has
-    /// at most 80 columns.
+    /// Clap wraps paragraphs to the terminal width, so they must not contain line breaks. Examples are not wrapped and
+    /// must fit in 80 columns.
     #[test]
     fn help_paragraphs_have_no_line_breaks_of_their_own() {
         let mut commands = vec![Cli::command()];

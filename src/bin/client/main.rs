@@ -1,7 +1,7 @@
-//! `client`: the command line of the client library. Each file has one command, or a few that belong together. It parses arguments, calls
-//! the library once and prints the result.
+//! The `client` CLI, a thin layer over the client library. Each module implements one command or a few related ones: it
+//! parses arguments, calls the library and prints the result.
 //!
-//! A new command gets its file here, and its place in `args.rs`.
+//! To add a command, create a module here and register it in `args.rs`.
 
 mod args;
 mod commands;
@@ -22,7 +22,8 @@ fn main() -> ExitCode {
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version go to stdout with code 0, wrong usage to stderr with code 2. A closed pipe is no error.
+            // Help and version go to stdout with exit code 0, usage errors to stderr with exit code 2. Ignore a broken
+            // pipe.
             let _ = error.print();
             return ExitCode::from(error.exit_code() as u8);
         }
@@ -47,11 +48,11 @@ async fn until_interrupted(cli: Cli) -> Result<(), CommandError> {
     if let Command::Shell(arguments) = &cli.command
         && shell::is_typed()
     {
-        // At a terminal Ctrl-C ends the running command, not the shell.
+        // In an interactive shell, Ctrl-C cancels the running command instead of exiting.
         return shell::typed(arguments, &cli.target).await;
     }
     let (mut interrupt, mut terminate) = (watch(SignalKind::interrupt())?, watch(SignalKind::terminate())?);
-    // `client serve` handles signals itself: it tells the cluster that it ends.
+    // `client serve` handles signals itself so that it can deregister from the cluster.
     let handles_signals = matches!(cli.command, Command::Serve(_));
     tokio::spawn(end_if_blocked(watch(SignalKind::interrupt())?, watch(SignalKind::terminate())?));
     let runs_until_interrupted = match &cli.command {

@@ -1,4 +1,4 @@
-//! `client shell`: runs commands of `client` one after another, from a terminal or a pipe.
+//! `client shell`: runs `client` commands interactively or from a pipe.
 
 mod completion;
 mod terminal;
@@ -18,18 +18,18 @@ use crate::support::identity::UserArguments;
 use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
-/// Whether a person uses the shell at a terminal.
+/// Returns whether stdin and stdout are both terminals.
 pub fn is_typed() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
-/// Runs the commands from standard input. A command that fails does not stop the next ones.
+/// Runs commands from stdin, continuing after failures.
 pub async fn piped(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let shell = Shell::new(arguments, target);
     let mut failed = None;
     for number in 1_u64.. {
         let mut line = Vec::new();
-        // The lock on stdin is released before the command runs: the command may read the lines that follow.
+        // Release the stdin lock before running the command, which may read the following lines.
         let read = io::stdin().lock().read_until(b'\n', &mut line);
         let cannot_read = |error| CommandError::file("cannot read standard input", &error, "pipe commands into it");
         if read.map_err(cannot_read)? == 0 {
@@ -46,17 +46,17 @@ pub async fn piped(arguments: &Arguments, target: &TargetArguments) -> Result<()
     failed.map_or(Ok(()), |exit| Err(CommandError::quiet(exit)))
 }
 
-/// Runs the lines of a shell.
+/// Parses and runs shell input lines.
 struct Shell {
-    /// The command line of the program. The shell's own flags are the defaults of each command.
+    /// The CLI definition, with the shell's flags as defaults for every command.
     command_line: clap::Command,
 }
 
-/// The result of a line.
+/// The result of running one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Done,
-    /// The command failed, and its error is printed.
+    /// The command failed and its error has been printed.
     Failed(Exit),
     /// The line was `exit` or `quit`.
     End,
@@ -75,12 +75,12 @@ impl Shell {
             ("keys", path(&keys.store.keys)),
             ("passphrase-file", path(&keys.passphrase_file)),
         ];
-        // Clap wants `'static` defaults, so they are leaked, once for each shell.
+        // Clap requires `'static` defaults, so they are leaked once per shell.
         let given = flags.into_iter().filter_map(|(name, value)| Some((name, &*value?.leak())));
         Shell { command_line: with_defaults(args::command_line(), &given.collect::<Vec<_>>()) }
     }
 
-    /// Runs the command on a line, if there is one. Errors are printed with the prefix `place`, as in "line 3: ".
+    /// Runs the command on `line`, if any. Errors are prefixed with `place`, e.g. "line 3: ".
     async fn run(&self, line: &[u8], place: &str) -> Outcome {
         let fail = |mut error: CommandError, format| {
             error.text = error.text.map(|text| format!("{place}{text}"));
@@ -92,7 +92,7 @@ impl Shell {
         let Some(mut words) = words(line) else {
             return fail(CommandError::new(Exit::Usage, "a quote is not closed"), Format::Table);
         };
-        // Lines may begin with `client`, as the examples in the documentation do.
+        // Accept an optional leading `client`, as in the documentation's examples.
         if words.first().is_none_or(|word| word != "client") {
             words.insert(0, "client".into());
         }
@@ -108,7 +108,7 @@ impl Shell {
                 if !is_help {
                     eprint!("{place}");
                 }
-                // A closed pipe is no error.
+                // Ignore a broken pipe.
                 let _ = error.print();
                 return if is_help { Outcome::Done } else { Outcome::Failed(Exit::Usage) };
             }
@@ -119,14 +119,14 @@ impl Shell {
     }
 }
 
-/// Splits a line into words, as `sh` does. `None` if a quote is not closed.
+/// Splits a line into words like `sh`. Returns `None` on an unterminated quote.
 fn words(line: &[u8]) -> Option<Vec<OsString>> {
-    // Files from Windows end their lines with CR LF.
+    // Accept Windows line endings.
     let line = line.strip_suffix(b"\r\n").unwrap_or(line);
     Some(shlex::bytes::split(line)?.into_iter().map(OsString::from_vec).collect())
 }
 
-/// Returns the command line with these defaults for its flags.
+/// Applies `defaults` to the matching flags of `command` and its subcommands.
 fn with_defaults(command: clap::Command, defaults: &[(&str, &'static OsStr)]) -> clap::Command {
     let with_default = |flag: clap::Arg| match defaults.iter().find(|(name, _)| flag.get_long() == Some(name)) {
         // The shell's own flags override environment variables.

@@ -1,5 +1,5 @@
-//! Combines the command line of a node with its environment variables. `NODE_ID` and the variables that belong to it count only if the
-//! command line names no node.
+//! Merges a node's command-line arguments with its environment variables. `NODE_ID` and related variables apply only if
+//! the command line does not specify a node.
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -11,17 +11,17 @@ use image_cloud_node::daemon::{init_logging, is_rust_log_set};
 
 use crate::node_args::NodeArguments;
 
-/// The command line, and the variables that count beside it.
+/// Command-line arguments together with the applicable environment variables.
 pub struct Given {
-    /// Which node it is; `None` if the command concerns all nodes.
+    /// `None` if the command applies to all nodes.
     pub node: Option<NodeId>,
     pub arguments: NodeArguments,
-    /// `None` if `NODE_ID` is not set, or if the command line names a node: the variables are ignored then.
+    /// `None` if `NODE_ID` is unset, or if the command line specifies a node, in which case the variables are ignored.
     pub variables: Option<Variables>,
     matches: ArgMatches,
 }
 
-/// Makes the node a required argument of the command line, unless `NODE_ID` names it.
+/// Makes the node argument required unless `NODE_ID` is set.
 pub fn command(mut command: Command) -> Command {
     let is_alone = std::env::args_os().len() == 1;
     if is_alone && Variables::new(variable).is_none() && variable(PEERS_JSON).is_some_and(|peers| !peers.is_empty()) {
@@ -36,7 +36,7 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl Given {
-    /// Combines arguments and variables, and initialises logging at the level that they set. Then logs which variables are ignored.
+    /// Merges arguments and variables, initializes logging at the resulting level, and warns about ignored variables.
     pub fn new(arguments: &NodeArguments, matches: &ArgMatches) -> Result<Given, ConfigError> {
         let mut given =
             Given { node: arguments.node, arguments: arguments.clone(), variables: None, matches: matches.clone() };
@@ -67,9 +67,9 @@ impl Given {
         Ok(given)
     }
 
-    /// Returns the flag or variable that has set an argument; `None` for a default.
+    /// Returns the flag or variable that set an argument, or `None` if it has its default value.
     pub fn origin(&self, argument: &str) -> Option<String> {
-        // A switch whose variable says "off" has the same value as by default.
+        // A boolean flag disabled through its variable is equivalent to the default.
         if matches!(self.matches.try_get_one::<bool>(argument), Ok(Some(false))) {
             return None;
         }

@@ -1,4 +1,4 @@
-//! `--home`, for one node and for all of this machine.
+//! The `--home` flag, which exposes one or all local nodes on the LAN.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -7,33 +7,33 @@ use image_cloud_client::runner::{Chosen, listens};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct HomeArgument {
-    /// Serve the home network too, with TLS, for people with an invitation; where this machine has several addresses, at the named one
+    /// Also serve the home network, with TLS, for invited users; specify an address if this machine has several
     #[arg(long, value_name = "ADDRESS", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
     pub home: Option<Vec<IpAddr>>,
 }
 
 impl HomeArgument {
-    /// The argument as it was given, for a further process.
+    /// Reconstructs the flag for a child process.
     pub fn flag(&self) -> Option<String> {
         let addresses: Vec<String> = self.home.as_ref()?.iter().map(ToString::to_string).collect();
         Some(if addresses.is_empty() { "--home".to_owned() } else { format!("--home={}", addresses.join(",")) })
     }
 }
 
-/// The file that remembers that the nodes of a directory have served the home network.
+/// Marker file recording that the nodes were last started with `--home`.
 const SERVED: &str = "home";
 
-/// Says where the home network finds the nodes, and what comes next. `addresses` are those of `--home`. Without them, says once that the
-/// nodes were started with `--home` before, because the people who have joined do not reach them now.
+/// Returns a notice with the nodes' LAN addresses and the next steps. `addresses` come from `--home`. If the flag is
+/// absent but was used last time, returns a one-time warning that LAN users can no longer reach the nodes.
 pub fn advice(chosen: &Chosen, addresses: Option<&[IpAddr]>) -> Option<String> {
     let served = chosen.directory().join(SERVED);
     let Some(addresses) = addresses else {
-        // Removing the file tells whether there was one.
+        // Removal succeeds only if the marker existed.
         return fs::remove_file(served).is_ok().then(|| {
             "only this machine is served now; for the home network too, stop the nodes and add --home".to_owned()
         });
     };
-    // Best effort: this file only serves the hint.
+    // Best effort: the marker is used only for the warning.
     let _ = fs::write(served, "");
     let ports: Vec<String> = chosen.config.nodes.iter().map(|node| node.http.port().to_string()).collect();
     Some(format!(
@@ -48,7 +48,7 @@ pub fn in_words(addresses: &[IpAddr]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
 }
 
-/// Whether a node that runs already serves these addresses.
+/// Returns whether a running node already listens on these addresses.
 pub fn is_served(chosen: &Chosen, addresses: &[IpAddr]) -> bool {
     let is_there = |port: u16| addresses.iter().all(|address| listens(&SocketAddr::new(*address, port).into()));
     chosen.config.nodes.iter().any(|node| is_there(node.http.port()))

@@ -1,4 +1,4 @@
-//! `cloud-node log`: the log in a node's files, in words.
+//! `cloud-node log`: prints the Raft log from a node's data directory in human-readable form.
 
 use std::path::PathBuf;
 
@@ -19,18 +19,18 @@ Examples:
 Reads the files of nodes, also of running ones, and changes nothing. A file knows a little later than its node that an entry is committed. \
 `client log` asks the nodes themselves.")]
 pub struct LogArguments {
-    /// The data directory of a node; several are shown side by side
+    /// Node data directories; multiple logs are shown side by side
     #[arg(required = true, value_name = "DIR")]
     directories: Vec<PathBuf>,
-    /// How many entries
+    /// Number of entries to show
     #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = whole(1..=ENTRIES_LIMIT))]
     last: usize,
-    /// Also entries that only carry the time
+    /// Include entries that only advance the clock
     #[arg(long)]
     all: bool,
 }
 
-/// Returns the table.
+/// Renders the last entries of each directory's log as a table.
 pub fn log(LogArguments { directories, last, all }: &LogArguments) -> Result<String, NodeError> {
     let ends = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
     let ends = ends.collect::<Result<Vec<_>, _>>()?;

@@ -1,4 +1,4 @@
-//! `cloud-node`: runs one node or all nodes of this machine, and looks after their data.
+//! The `cloud-node` binary: runs one or all nodes on this machine and administers their data.
 
 mod env_args;
 mod lan;
@@ -29,7 +29,7 @@ use up::Which;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Runs the nodes of an Image Cloud, and looks after what it keeps on this machine
+/// Run Image Cloud nodes and manage their data on this machine
 #[derive(Parser)]
 #[command(
     name = "cloud-node",
@@ -70,18 +70,18 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start the nodes of this machine, watch them, and start again who dies
+    /// Start local nodes and restart any that crash
     #[command(alias = "start")]
     Up(up::UpArguments),
-    /// Stop them, or some of them
+    /// Stop all or some local nodes
     #[command(alias = "stop")]
     Down(up::DownArguments),
-    /// Stop nodes and start them again, one after the other
+    /// Restart nodes one at a time
     Restart(up::RestartArguments),
-    /// Say whether nodes take requests; exit code 4 if one does not
+    /// Check whether nodes accept requests; exit with code 4 if any does not
     #[command(alias = "status")]
     Ready(up::ReadyArguments),
-    /// Make the secrets of a cluster on several machines: one bundle for each node, and the operator's
+    /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
     #[command(before_help = "\
 Examples:
   cloud-node init --out secrets           for the nodes of config/cluster.toml
@@ -89,20 +89,20 @@ Examples:
   cloud-node init --out secrets --add 4=10.0.0.4:8001
                                           the bundle of one more node")]
     Init {
-        /// Where the bundles go
+        /// Output directory for the bundles
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// The configuration file, which lists the nodes [default: config/cluster.toml, else cluster.toml here]
+        /// Configuration file listing the nodes [default: config/cluster.toml, then ./cluster.toml]
         #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE")]
         config: Option<PathBuf>,
-        /// New certificates, for added nodes too; cluster key, authority and admin token stay
+        /// Renew all certificates, including those of added nodes; keep the cluster key, CA and admin token
         #[arg(long)]
         renew: bool,
-        /// The bundle of one more node, or of a new machine for one, without touching the others
+        /// Create a bundle for a new node or replacement machine, leaving the other bundles unchanged
         #[arg(long, value_name = "N=HOST:PORT", conflicts_with_all = ["renew", "config"], value_parser = added_node)]
         add: Option<ConfiguredNode>,
     },
-    /// Delete the data of a node on this machine, or of all. Refused while it runs
+    /// Delete the local data of one or all nodes; fails if the node is running
     #[command(before_help = "\
 Examples:
   cloud-node reset 2             says what would be deleted
@@ -110,19 +110,19 @@ Examples:
   cloud-node reset all --yes     the cluster's keys too: no locked picture opens
                                  any more")]
     Reset {
-        /// Which node, or `all`
+        /// Node ID, or `all`
         node: Which,
-        /// Delete it; without this flag it is only said what would go
+        /// Delete the data (default: dry run)
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         place: up::PlaceArguments,
     },
-    /// Go on from a backup that `client backup` has made, with one node
+    /// Restore a single-node cluster from a backup created by `client backup`
     Restore(restore::RestoreArguments),
-    /// Go on with the data of one node, when a majority of the disks is lost
+    /// Recover the cluster from one node's data after losing a majority of the disks
     Rescue(restore::RescueArguments),
-    /// The cluster's keys, under which pictures are locked: make a new one, retire an old one, show them
+    /// Rotate, retire or list the cluster keys that encrypt images
     #[command(before_help = "\
 Examples:
   cloud-node key list                      id, state and date of each
@@ -135,41 +135,41 @@ Examples:
         #[command(flatten)]
         place: KeyArguments,
     },
-    /// Show what the last entries of a node's log do, from its files
+    /// Show the last entries of a node's log, read from its files
     Log(log::LogArguments),
-    /// Show every setting with its value, and where that is from
+    /// Show every setting with its value and source
     Config(settings::ConfigArguments),
-    /// Print the description of the HTTP interface (OpenAPI 3.1), which every node serves at /api/v1/openapi.json
+    /// Print the OpenAPI 3.1 description of the HTTP API, also served by every node at /api/v1/openapi.json
     Openapi,
 }
 
 #[derive(Subcommand)]
 enum KeyAction {
-    /// Make a new current key; pictures that are locked already still open
+    /// Create a new current key; images that are already encrypted still open
     Rotate,
-    /// Take an old key out of use: pictures that are locked under it no longer open
+    /// Retire an old key; images encrypted with it can no longer be opened
     Retire {
-        /// Which key, as `cloud-node key list` shows it
+        /// Key ID, as shown by `cloud-node key list`
         id: KeyId,
     },
-    /// Show the keys: id, current, old or retired, when made
+    /// List the keys with their ID, state (current, old or retired) and creation date
     List,
-    /// Make a new admin token; the old one, and tokens that can only look, count no more
+    /// Create a new admin token, invalidating the old one and all read-only tokens
     NewToken,
 }
 
 #[derive(clap::Args)]
 struct KeyArguments {
-    /// The directory of the keys [default: data/cluster]
+    /// Secrets directory [default: data/cluster]
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR", global = true)]
     secrets: Option<PathBuf>,
-    /// What `cloud-node init --out` made: the operator's keys change, and each bundle gets a copy
+    /// Directory created by `cloud-node init --out`; updates the operator's keys and copies them to each bundle
     #[arg(long, value_name = "DIR", global = true)]
     out: Option<PathBuf>,
-    /// The configuration file [default: config/cluster.toml, else cluster.toml here]
+    /// Configuration file [default: config/cluster.toml, then ./cluster.toml]
     #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE", global = true)]
     config: Option<PathBuf>,
-    /// Directory of logs and secrets [default: data]
+    /// Data directory for logs and secrets [default: data]
     #[arg(long, env = "CLOUD_DATA", value_name = "DIR", global = true)]
     data: Option<PathBuf>,
 }
@@ -186,7 +186,7 @@ impl KeyArguments {
     }
 }
 
-/// Parses a node with its address, as in `4=10.0.0.4:8001`.
+/// Parses a node ID and address, e.g. `4=10.0.0.4:8001`.
 fn added_node(text: &str) -> Result<ConfiguredNode, String> {
     let wrong = || format!("\"{text}\" is not a node with its address, as in 4=10.0.0.4:8001");
     let (id, http) = text.split_once('=').ok_or_else(wrong)?;
@@ -240,14 +240,14 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
     }
 }
 
-/// Prints to stdout and ignores errors: a closed pipe does not undo what the command has done.
+/// Prints to stdout, ignoring errors: a broken pipe does not undo the command's effects.
 fn say(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
 fn main() -> ExitCode {
     let (arguments, matches): (Arguments, _) = parse_as(env_args::command(Arguments::command()));
-    // A node initialises its logging itself, once it knows the configured level.
+    // A node initializes logging itself, after loading the configured log level.
     if !matches!(arguments.command, None | Some(Command::Config(_))) {
         init_logging(None);
     }

@@ -1,4 +1,5 @@
-//! `cloud-node N`: merges arguments, variables and the configuration file into the options of a node, and runs it.
+//! `cloud-node N`: builds a node's options from arguments, environment variables and the configuration file, then runs
+//! the node.
 
 use clap::ArgMatches;
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTls};
@@ -12,8 +13,8 @@ use image_cloud_node::daemon::NodeOptions;
 use crate::env_args::Given;
 use crate::node_args::NodeArguments;
 
-/// The arguments that override a setting of all nodes, each with the key of its setting. `cloud-node config` names the argument as the
-/// setting's origin.
+/// Arguments that override a cluster-wide setting, paired with the setting's key. `cloud-node config` reports the
+/// argument as the setting's origin.
 const SETTINGS: [(&str, &str); 8] = [
     ("data", "data"),
     ("secrets", "secrets"),
@@ -25,7 +26,7 @@ const SETTINGS: [(&str, &str); 8] = [
     ("failures", "failures.random"),
 ];
 
-/// Runs the node that the command line or `NODE_ID` names.
+/// Runs the node specified on the command line or by `NODE_ID`.
 pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeError> {
     let given = Given::new(arguments, matches)?;
     let id = given.node.expect("clap demands a node unless a variable names it");
@@ -36,7 +37,7 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeEr
     image_cloud_node::daemon::run(options)
 }
 
-/// Merges the configuration file, the variables and the arguments into the options of node `id`.
+/// Merges the configuration file, environment variables and arguments into the options for node `id`.
 pub fn options(id: NodeId, given: &Given) -> Result<NodeOptions, NodeError> {
     let arguments = &given.arguments;
     let mut config = load_config(arguments)?;
@@ -53,7 +54,7 @@ pub fn options(id: NodeId, given: &Given) -> Result<NodeOptions, NodeError> {
     }
     apply_arguments(&mut config, given);
     let secrets_from = Some(default_secrets).filter(|_| arguments.join && config.secrets.is_none());
-    // A node that was added while the cluster ran may be missing from the configuration file. It finds the other nodes in its log.
+    // A node added at runtime may be missing from the configuration file. It discovers its peers from its log.
     let was_taken_in = arguments.join || config.node_directory(id).exists();
     if let (Err(_), true, Some(http)) = (config.node(id), was_taken_in, &arguments.listen) {
         config.nodes.push(ConfiguredNode { id, http: http.clone(), peer: None });
@@ -83,7 +84,7 @@ pub fn options(id: NodeId, given: &Given) -> Result<NodeOptions, NodeError> {
     Ok(NodeOptions { id, config, first_start, place, home, secrets_from, seed, exit_with_parent })
 }
 
-/// Returns the configuration that all nodes share, without the arguments that concern a single node.
+/// Returns the cluster-wide configuration, ignoring node-specific arguments.
 pub fn of_all(given: &Given) -> Result<ClusterConfig, ConfigError> {
     let mut config = load_config(&given.arguments)?;
     apply_arguments(&mut config, given);
@@ -99,7 +100,7 @@ fn load_config(arguments: &NodeArguments) -> Result<ClusterConfig, ConfigError> 
     }
 }
 
-/// Applies the arguments that override settings of all nodes.
+/// Applies the arguments that override cluster-wide settings.
 fn apply_arguments(config: &mut ClusterConfig, given: &Given) {
     let arguments = given.arguments.clone();
     config.data = arguments.data.unwrap_or_else(|| config.data.clone());
@@ -119,8 +120,8 @@ fn apply_arguments(config: &mut ClusterConfig, given: &Given) {
     }
 }
 
-/// Returns the address at which others reach a node that listens at `listens`. Listening on all interfaces (0.0.0.0) gives no host, so the
-/// configured one is used.
+/// Returns the address to advertise for a node bound to `listens`. A wildcard address (0.0.0.0) has no usable host, so
+/// the configured host is used.
 fn reachable_address(listens: &Address, configured: &Address) -> Address {
     if listens.is_unspecified() { configured.with_port(listens.port()) } else { listens.clone() }
 }

@@ -10,53 +10,56 @@ use crate::lan::HomeArgument;
 
 #[derive(Clone, clap::Args)]
 pub struct NodeArguments {
-    /// Which node of the configuration this is
+    /// ID of the node to run
     pub node: Option<NodeId>,
-    /// The configuration file [default: config/cluster.toml, else cluster.toml here or beside the directory of --secrets]
+    /// Configuration file [default: config/cluster.toml, then cluster.toml in the current directory or next to the
+    /// --secrets directory]
     #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Address for people and programs (HTTP)
+    /// Listen address for client traffic (HTTP)
     #[arg(long, env = "CLOUD_LISTEN", value_name = "HOST:PORT")]
     pub listen: Option<Address>,
-    /// Address for the other nodes [default: the HTTP port + 1000]
+    /// Listen address for peer traffic [default: HTTP port + 1000]
     #[arg(long, env = "CLOUD_PEER_LISTEN", value_name = "HOST:PORT")]
     pub peer_listen: Option<Address>,
-    /// Directory of logs and secrets [default: data]
+    /// Data directory for logs and secrets [default: data]
     #[arg(long, env = "CLOUD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// This node's bundle from `cloud-node init`; without it the nodes of one machine make their own secrets in data/cluster
+    /// This node's secrets bundle from `cloud-node init`; without it, nodes on one machine generate their secrets in
+    /// data/cluster
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     pub secrets: Option<PathBuf>,
-    /// HTTP without TLS, for a proxy with TLS on this machine; every call needs the admin token
+    /// Serve plain HTTP, for use behind a local TLS proxy; every request requires the admin token
     #[arg(long, env = "CLOUD_INSECURE_HTTP")]
     pub insecure_http: bool,
-    /// How a coordinator is found
+    /// Election strategy
     #[arg(long, env = "CLOUD_STRATEGY", value_enum)]
     pub strategy: Option<StrategyName>,
-    /// Image workers; 0 means one per core
+    /// Number of image workers; 0 means one per core
     #[arg(long, env = "CLOUD_WORKERS", value_name = "N")]
     pub workers: Option<u32>,
-    /// Make every job last at least this many milliseconds
+    /// Minimum duration of each job, in milliseconds
     #[arg(long, env = "CLOUD_SIMULATED_DELAY_MS", value_name = "MS")]
     pub simulated_delay: Option<u64>,
     #[command(flatten)]
     pub home: HomeArgument,
-    /// Simulate random failures (by default 20 % every 30 s, for 10 to 20 s)
+    /// Simulate random failures (by default a 20% chance every 30 s, lasting 10 to 20 s)
     #[arg(long, env = "CLOUD_FAILURES")]
     pub failures: bool,
-    /// A picture of your own in place of the Access Denied banner
+    /// Custom cover image to use instead of the Access Denied banner
     #[arg(long, env = "CLOUD_COVER", value_name = "FILE")]
     pub cover: Option<PathBuf>,
-    /// First start only, one node only: begin with the majority that answers
+    /// Form the cluster as soon as a majority is reachable; use only on first start, on one node
     #[arg(long)]
     pub bootstrap: bool,
-    /// With an empty directory: wait until `client members add` or `replace` takes this node in; a node outside the configuration needs --listen
+    /// Start with an empty data directory and wait to be added by `client members add` or `replace`; a node that is not
+    /// in the configuration needs --listen
     #[arg(long, conflicts_with = "bootstrap")]
     pub join: bool,
-    /// Seed of jitter and random failures [default: drawn and logged]
+    /// Random seed for jitter and simulated failures [default: generated and logged]
     #[arg(long, env = "CLOUD_SEED", value_name = "N")]
     pub seed: Option<u64>,
-    /// Stop when standard input ends: for nodes whose parent may die
+    /// Exit when stdin closes, so that the node does not outlive its parent process
     #[arg(long, hide = true)]
     pub with_parent: bool,
 }

@@ -18,7 +18,7 @@ use image_cloud_node::admin::restore_error::SoleMemberError;
 
 use crate::up::PlaceArguments;
 
-/// How long a former member may take to answer. If a living one were taken for dead, there would be two clusters.
+/// Timeout for probing former members. Mistaking a running member for a dead one would cause split brain.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
@@ -32,15 +32,16 @@ Node 1 gets all that `client backup` has saved, and is the only member; the comm
 users and its keys. What happened after the backup is undone: views that were spent since are there again. It is refused while a former \
 member answers, and without the cluster's keys.")]
 pub struct RestoreArguments {
-    /// The backup; `-` for stdin
+    /// Backup file, or `-` for stdin
     file: PathBuf,
-    /// Which node goes on with it; it must have no data
+    /// Node to restore to; it must have no data
     #[arg(required_unless_present = "check")]
     node: Option<NodeId>,
-    /// Only read the backup as a restore would; the cluster may run meanwhile
+    /// Validate the backup without restoring it; safe while the cluster is running
     #[arg(long, visible_alias = "dry-run")]
     check: bool,
-    /// The cluster's secrets: a copy of data/cluster, which is put there again, or the node's bundle from `cloud-node init` [default: data/cluster]
+    /// Cluster secrets: a copy of data/cluster, which is restored there, or the node's bundle from `cloud-node init`
+    /// [default: data/cluster]
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
@@ -56,22 +57,22 @@ Examples:
 For a cluster that has lost the data of most nodes for good. If several are left, stop them, and rescue the one whose log ends last. All \
 that stands in it counts. The old directory is kept, under another name. It is refused while another member answers.")]
 pub struct RescueArguments {
-    /// Which node still has its data
+    /// Node whose data survived
     node: NodeId,
-    /// Do it; without this flag it is only said
+    /// Apply the changes (default: dry run)
     #[arg(long)]
     yes: bool,
-    /// The node's bundle from `cloud-node init`, if it has one
+    /// The node's secrets bundle from `cloud-node init`, if any
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
     place: PlaceArguments,
 }
 
-/// The cluster that is to be recovered, with the paths from the arguments.
+/// The configuration and paths of the cluster being recovered.
 struct Recovery<'a> {
     config: ClusterConfig,
-    /// The configuration file, if it must be named because it is not in a default place.
+    /// The configuration file, if it is not in a default location and must be passed explicitly.
     file: Option<PathBuf>,
     data: Option<&'a Path>,
     bundle: Option<&'a Path>,
@@ -92,7 +93,7 @@ impl<'a> Recovery<'a> {
         Ok(Recovery { config, file, data, bundle })
     }
 
-    /// Returns the address of each node: the configured one, else its former one.
+    /// Returns each node's configured addresses, falling back to its former ones.
     fn places(&self, member: &SoleMember) -> BTreeMap<NodeId, Place> {
         let mut places: BTreeMap<_, _> =
             member.former().iter().map(|(former, place)| (former.node, place.clone())).collect();
@@ -102,7 +103,7 @@ impl<'a> Recovery<'a> {
         places
     }
 
-    /// Returns the commands to type next: start this node, then add the others.
+    /// Returns the follow-up commands: start this node, then add the others.
     fn next_commands(&self, node: NodeId, places: &BTreeMap<NodeId, Place>) -> String {
         let flag =
             |name, path: Option<&Path>| path.map_or_else(String::new, |path| format!(" --{name} {}", path.display()));
@@ -112,7 +113,7 @@ impl<'a> Recovery<'a> {
         let token = is_elsewhere.then(|| self.config.secrets_directory().join(ADMIN_TOKEN_FILE));
         let client = format!("{file}{}", flag("admin-token-file", token.as_deref()));
 
-        // A node that listens at its configured address needs no flags for it.
+        // A node at its configured address needs no listen flags.
         let listens = |id: NodeId| match places.get(&id) {
             Some(place) if !self.config.node(id).is_ok_and(|configured| configured.place().is_at(place)) => {
                 format!(" --listen {} --peer-listen {}", place.http, place.peer)
@@ -124,7 +125,7 @@ impl<'a> Recovery<'a> {
             let bundle = self.bundle.map(|bundle| bundle.with_file_name(format!("node-{id}")));
             format!("  cloud-node {id}{how}{}{place}{}\n", listens(id), flag("secrets", bundle.as_deref()))
         };
-        // `cloud-node up` starts the nodes of this machine that are in the configuration.
+        // `cloud-node up` starts the configured nodes on this machine.
         let is_started_by_up = |id| self.bundle.is_none() && listens(node).is_empty() && listens(id).is_empty();
 
         let others = || places.iter().filter(|(other, _)| **other != node);
@@ -148,7 +149,7 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Makes `node` the only member of a cluster with the backup's data. Returns the text to print.
+/// Restores a backup with `node` as the only member. Returns the text to print.
 pub fn restore(arguments: &RestoreArguments) -> Result<String, NodeError> {
     let RestoreArguments { file, node, secrets, place, .. } = arguments;
     let recovery = Recovery::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
@@ -169,7 +170,7 @@ pub fn restore(arguments: &RestoreArguments) -> Result<String, NodeError> {
     })
 }
 
-/// Makes `node` the only member of a cluster with the data on its disk. Returns the text to print.
+/// Recovers the cluster from the data of `node`, which becomes the only member. Returns the text to print.
 pub fn rescue(arguments: &RescueArguments) -> Result<String, NodeError> {
     let RescueArguments { node, yes, secrets, place } = arguments;
     let recovery = Recovery::new(place, secrets.as_deref())?;
@@ -195,8 +196,8 @@ fn block_on_runtime<T>(work: impl Future<Output = Result<T, NodeError>>) -> Resu
     runtime.map_err(|error| NodeError::System(error.to_string()))?.block_on(work)
 }
 
-/// Fails if a former member still answers: otherwise there would be two clusters. Asks each one at its old address and, since it may have
-/// moved, at the configured ones. `secrets` is the directory of the credentials for these calls.
+/// Guards against split brain by failing if a former member is still running. Probes each member's old address and, in
+/// case it has moved, the configured addresses. `secrets` is the directory with the credentials for the probes.
 async fn check_that_no_member_answers(
     member: &SoleMember,
     config: &ClusterConfig,

@@ -1,4 +1,4 @@
-//! `cloud-node config`: every setting, and where it is from.
+//! `cloud-node config`: prints the effective settings and their sources.
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory};
@@ -19,7 +19,7 @@ Examples:
 
 Behind each setting stands what has set it: default, the file, a flag or a variable.")]
 pub struct ConfigArguments {
-    /// The form of the output
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Form,
     #[command(flatten)]
@@ -28,14 +28,14 @@ pub struct ConfigArguments {
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 enum Form {
-    /// A configuration file
+    /// Configuration file format
     #[default]
     Toml,
-    /// For programs: value and origin of each setting, by its key
+    /// Each setting's value and origin, by key
     Json,
 }
 
-/// Returns the text to print.
+/// Renders the effective settings in the requested format.
 pub fn show(arguments: &ConfigArguments, matches: &ArgMatches) -> Result<String, NodeError> {
     let matches = matches.subcommand_matches("config").unwrap_or(matches);
     let given = Given::new(&arguments.node, matches)?;

@@ -1,4 +1,4 @@
-//! `cloud-node up`, `down`, `restart`, `ready`: all nodes of this machine.
+//! `cloud-node up`, `down`, `restart` and `ready`: manage the nodes on this machine.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -30,23 +30,23 @@ use tokio::time::timeout;
 
 use crate::lan::{self, HomeArgument, in_words};
 
-/// Exit code if a part of the request could not be done.
+/// Exit code when the request fails, fully or in part.
 const FAILED: u8 = 1;
-/// Exit code if the arguments do not fit this machine or its configuration.
+/// Exit code when the arguments are invalid for this machine or its configuration.
 const USAGE: u8 = 2;
-/// Exit code if a node is not ready.
+/// Exit code when a node is not ready.
 const NOT_READY: u8 = 4;
 
-/// How long a new runner in the background may take to answer on its socket.
+/// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which cluster is meant.
+/// Paths that select the cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PlaceArguments {
-    /// The configuration file [default: config/cluster.toml, else cluster.toml here]
+    /// Configuration file [default: config/cluster.toml, then ./cluster.toml]
     #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory of logs and secrets [default: data]
+    /// Data directory for logs and secrets [default: data]
     #[arg(long, env = "CLOUD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
 }
@@ -64,16 +64,16 @@ Their lines stand in one log, each with its node; in the background that is data
 stopped as told, cannot work as configured, or was removed from the cluster; one that dies five times before it was ready is left alone. \
 Ctrl-C stops all of them.")]
 pub struct UpArguments {
-    /// So many nodes on this machine, from 127.0.0.1:8001 on
+    /// Number of nodes to run on this machine, starting at 127.0.0.1:8001
     #[arg(short = 'n', long = "count", value_name = "N", value_parser = value_parser!(u16).range(1..=31))]
     count: Option<u16>,
-    /// Only these, as in 1,3
+    /// Start only these nodes, e.g. 1,3
     #[arg(long, value_name = "NODES", value_delimiter = ',', default_value = "all")]
     nodes: Vec<Which>,
-    /// Leave nodes alone that die
+    /// Do not restart nodes that crash
     #[arg(long)]
     no_auto_restart: bool,
-    /// Return when the nodes are ready; they go on in the background
+    /// Run the nodes in the background and return when they are ready
     #[arg(short, long)]
     detach: bool,
     #[arg(long, hide = true)]
@@ -92,7 +92,7 @@ Examples:
 
 They hand over, finish their jobs and stop. Their data stays.")]
 pub struct DownArguments {
-    /// Which nodes, or `all`
+    /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
     nodes: Vec<Which>,
     #[command(flatten)]
@@ -107,10 +107,10 @@ Examples:
 
 The next node is stopped when the one before is ready again, so no request is left without an answer.")]
 pub struct RestartArguments {
-    /// Which nodes, or `all`
+    /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', required = true)]
     nodes: Vec<Which>,
-    /// Also while another node is away, so that nothing can be written meanwhile
+    /// Restart even if another node is down and the cluster temporarily cannot accept writes
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -126,23 +126,22 @@ Examples:
 
 A node is ready when it takes requests.")]
 pub struct ReadyArguments {
-    /// Which node, or `all`
+    /// Node ID, or `all`
     #[arg(default_value = "all")]
     node: Which,
-    /// Wait for it, so long at most
+    /// Maximum time to wait for readiness
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     wait: Option<Duration>,
-    /// The bundle of secrets that the node was started with
+    /// Secrets bundle that the node was started with
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
     place: PlaceArguments,
 }
 
-/// Pause between two checks whether the nodes are ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A node, or all of them.
+/// One node or all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
     All,
@@ -160,7 +159,7 @@ impl FromStr for Which {
     }
 }
 
-/// Returns the ids of the nodes; `None` if `all` is among them.
+/// Returns the selected node IDs, or `None` if `all` is among the selectors.
 fn node_ids(nodes: &[Which]) -> Option<Vec<NodeId>> {
     nodes.iter().map(|which| if let Which::Node(node) = which { Some(*node) } else { None }).collect()
 }
@@ -170,7 +169,7 @@ impl PlaceArguments {
         Chosen::load(self.config.as_deref(), self.data.as_deref())
     }
 
-    /// Like [`PlaceArguments::chosen`], for commands that look after one node's files.
+    /// Like [`PlaceArguments::chosen`], for commands that administer a node's files.
     pub fn chosen_for_node(&self) -> Result<Chosen, NodeError> {
         self.chosen().map_err(|error| match error {
             RunnerError::Config(error) => NodeError::Config(error),
@@ -200,7 +199,7 @@ pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
         if arguments.in_background {
             return run_in_background(arguments, chosen).await;
         }
-        // If a runner is here already, it starts the nodes.
+        // If a runner already exists, delegate to it.
         if let Some(is_done) = ask_runner(&chosen.directory(), &Request::Start(nodes.clone())).await? {
             if let Some(home) = &home {
                 if !lan::is_served(&chosen, home) {
@@ -232,7 +231,8 @@ fn runner(arguments: &UpArguments, chosen: &Chosen, log: Log) -> Result<Arc<Runn
         command.args(file.iter().flat_map(|file| [Path::new("--config"), file]));
         command.args(data.iter().flat_map(|data| [Path::new("--data"), data]));
         command.args(&home);
-        // Each node takes its addresses from the configuration and its id from the arguments, so it must not inherit these variables.
+        // Nodes take their addresses from the configuration and their ID from the arguments, so they must not inherit
+        // these variables.
         command.env_remove("CLOUD_LISTEN").env_remove("CLOUD_PEER_LISTEN").env_remove(NODE_ID);
         command
     };
@@ -241,8 +241,8 @@ fn runner(arguments: &UpArguments, chosen: &Chosen, log: Log) -> Result<Arc<Runn
     Ok(Arc::new(Runner::new(Plan { config, command: Box::new(command), restarts, log })?))
 }
 
-/// Makes a runner as soon as the clock of this machine is set. A machine without a clock battery boots in 1970, when no certificate is
-/// valid yet.
+/// Builds a runner once the system clock is set. A machine without an RTC battery boots in 1970, before any certificate
+/// is valid.
 async fn runner_when_clock_is_set(
     arguments: &UpArguments,
     chosen: &Chosen,
@@ -264,7 +264,7 @@ async fn runner_when_clock_is_set(
     }
 }
 
-/// Runs the nodes until they are stopped, and prints their log to the terminal.
+/// Runs the nodes until they are stopped, logging to the terminal.
 async fn run(
     arguments: &UpArguments,
     chosen: Chosen,
@@ -298,7 +298,7 @@ async fn run(
     }
 }
 
-/// Watches the nodes until none is left, or a signal ends them.
+/// Supervises the nodes until all have exited or a signal stops them.
 async fn watch(runner: &Arc<Runner>, chosen: &Chosen) -> Result<u8, RunnerError> {
     let Some(control) = Control::open(&chosen.directory())? else {
         eprintln!("cloud-node: another runner has begun in {}: ask it once more", chosen.directory().display());
@@ -314,12 +314,12 @@ async fn watch(runner: &Arc<Runner>, chosen: &Chosen) -> Result<u8, RunnerError>
             let (say, _lines) = channel::<String>(64);
             tokio::select! {
                 _ = async { tokio::join!(runner.stop(None, &say), &mut watching) } => true,
-                // The first signal stops the nodes. A second one ends the runner, which kills them when it is dropped.
+                // The first signal stops the nodes gracefully. A second one drops the runner, which kills them.
                 _ = signals.next() => true,
             }
         }
     };
-    // Each open request on the socket holds a reference to the runner. Give these requests a second to be answered.
+    // Each in-flight control request holds a reference to the runner. Allow one second for them to complete.
     let end = now() + Duration::from_secs(1);
     while Arc::strong_count(runner) > 1 && now() < end {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -327,9 +327,9 @@ async fn watch(runner: &Arc<Runner>, chosen: &Chosen) -> Result<u8, RunnerError>
     Ok(if is_success { 0 } else { FAILED })
 }
 
-/// Runs without a terminal; requests for nodes arrive over the socket.
+/// Runs as a daemon, controlled through the socket.
 async fn run_in_background(arguments: &UpArguments, chosen: Chosen) -> Result<u8, RunnerError> {
-    // In a session of its own the runner survives the end of the shell that started it.
+    // Start a new session so that the runner outlives the parent shell.
     rustix::process::setsid().map_err(std::io::Error::from)?;
     let log = Log::to(BoundedFile::open(&log_path(&chosen)).map_err(|source| log_error(&chosen, source))?)?;
     watch(&runner_when_clock_is_set(arguments, &chosen, &log).await?, &chosen).await
@@ -343,7 +343,7 @@ fn log_error(chosen: &Chosen, source: std::io::Error) -> RunnerError {
     RunnerError::File { path: log_path(chosen), source }
 }
 
-/// Starts a runner in the background, and has it start the nodes.
+/// Spawns a background runner and asks it to start the nodes.
 async fn detach(
     arguments: &UpArguments,
     chosen: &Chosen,
@@ -358,7 +358,7 @@ async fn detach(
     command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.flag());
     command.args(chosen.file.iter().flat_map(|file| [Path::new("--config"), file]));
     command.args(arguments.place.data.iter().flat_map(|data| [Path::new("--data"), data]));
-    // If the clock is not set yet, wait for it here: the user sees the message on the terminal, not only in the log.
+    // Wait for the clock here so that the message appears on the terminal, not only in the log.
     drop(runner_when_clock_is_set(arguments, chosen, &Log::to(std::io::stderr())?).await?);
     let mut runner = command.spawn()?;
     let end = now() + RUNNER_START_TIMEOUT;
@@ -381,7 +381,7 @@ async fn detach(
     Ok(if is_done { 0 } else { NOT_READY })
 }
 
-/// Prints a line for each started node whose configured address differs from the one that the running cluster knows.
+/// Reports each started node whose configured address differs from the one recorded by the cluster.
 async fn print_moves(chosen: &Chosen, started: &[NodeId]) -> Result<(), RunnerError> {
     let mut moved = BTreeMap::new();
     for status in cluster_for(chosen)?.status().await.into_iter().filter_map(|report| report.result.ok()) {
@@ -396,7 +396,7 @@ async fn print_moves(chosen: &Chosen, started: &[NodeId]) -> Result<(), RunnerEr
     Ok(())
 }
 
-/// Prints the commands that people need next, while the nodes run in the background.
+/// Prints the follow-up commands for nodes running in the background.
 fn print_next_commands() {
     eprintln!("next: client status      stop: cloud-node down");
 }
@@ -417,13 +417,13 @@ pub fn restart(arguments: &RestartArguments) -> Result<u8, RunnerError> {
     ask(&arguments.place, &Request::Restart(nodes), FAILED)
 }
 
-/// Returns a warning if another node is away, so that there is no majority while one of these nodes restarts.
+/// Returns a warning if restarting one of `nodes` would break quorum because another node is down.
 fn majority_warning(chosen: &Chosen, nodes: Option<&[NodeId]>) -> Result<Option<String>, RunnerError> {
     let all: Vec<NodeId> = chosen.config.nodes.iter().map(|node| node.id).collect();
     let (cluster, runtime) = cluster_with_runtime(chosen)?;
     runtime.block_on(async {
         for node in nodes.unwrap_or(&all) {
-            // If the cluster does not answer, a restart cannot make it worse.
+            // If the cluster is unreachable, a restart cannot make things worse.
             let Ok(left) = cluster.voters_left_without(*node).await else { continue };
             if left.are_incomplete() && !left.are_enough() && cluster.ready_for_store(*node).await.is_ok() {
                 return Ok(Some(format!(
@@ -436,7 +436,8 @@ fn majority_warning(chosen: &Chosen, nodes: Option<&[NodeId]>) -> Result<Option<
     })
 }
 
-/// Sends a request to the runner of a directory, and prints its answer. Returns whether all was done; `None` if there is no runner.
+/// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or
+/// `None` if there is no runner.
 async fn ask_runner(directory: &Path, request: &Request) -> Result<Option<bool>, RunnerError> {
     let asked = control_socket::ask(directory, request, |line| eprintln!("{line}")).await;
     asked.map_err(|source| RunnerError::File { path: directory.to_owned(), source })
@@ -460,7 +461,7 @@ fn ask(place: &PlaceArguments, request: &Request, without_runner: u8) -> Result<
     })
 }
 
-/// Opens a client for the nodes of this machine, and the runtime that it needs.
+/// Creates a runtime and a client for the local nodes.
 fn cluster_with_runtime(chosen: &Chosen) -> Result<(Cluster, runtime::Runtime), RunnerError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
@@ -469,7 +470,7 @@ fn cluster_with_runtime(chosen: &Chosen) -> Result<(Cluster, runtime::Runtime), 
     Ok((cluster, runtime))
 }
 
-/// Opens a client for the nodes of this machine on the current runtime.
+/// Creates a client for the local nodes on the current runtime.
 fn cluster_for(chosen: &Chosen) -> Result<Cluster, RunnerError> {
     let credentials = ClientCredentials::found(&chosen.config, None, None)?;
     let settings = ClientSettings::new(NodeAddress::configured(&chosen.config), rand::random());
@@ -497,7 +498,7 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
         {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
-        // Best effort: without a runner there is no state of the processes to show.
+        // Best effort: without a runner, there is no process state to show.
         let _ = timeout(Duration::from_secs(1), control_socket::ask(&chosen.directory(), &Request::Status, note)).await;
         let (mut missing, mut is_one_unreachable) = (Vec::new(), false);
         for node in nodes {
@@ -508,7 +509,7 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
                     missing.push(node);
                     is_one_unreachable |=
                         matches!(error, ClientError::Exchange { source: AttemptError::Connection(_), .. });
-                    // The runner's "ready" is only about the process, and the node has just said otherwise.
+                    // Ignore the runner's "ready": it describes only the process, and the node itself is not ready.
                     let process = process.filter(|process| !process.starts_with("ready"));
                     process.cloned().unwrap_or_else(|| match error {
                         ClientError::Exchange { source, .. } => format!("not ready: {source}"),
@@ -516,17 +517,17 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
                     })
                 }
             };
-            // A closed pipe is no error.
+            // Ignore a broken pipe.
             let _ = writeln!(std::io::stdout(), "node {node}  {state}");
         }
         if missing.is_empty() {
             return Ok(0);
         }
-        // Only a coordinator can admit nodes, so without one there is no advice.
+        // Only a coordinator can admit nodes, so there is nothing to suggest without one.
         let overview = Some(Overview::of(&cluster.status().await)).filter(|overview| overview.coordinator.is_some());
         let advice = missing.into_iter().filter_map(|node| overview.as_ref()?.advice_for(node));
         advice.for_each(|advice| eprintln!("{advice}"));
-        // `cloud-node up` does not start nodes that have a bundle of secrets.
+        // `cloud-node up` does not start nodes that use a secrets bundle.
         if is_one_unreachable && config.secrets.is_none() {
             eprintln!("`cloud-node up` starts the nodes");
         }

@@ -1,4 +1,4 @@
-//! The `client` program as a process: its output and its exit codes.
+//! Tests the `client` binary's output and exit codes.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -14,7 +14,7 @@ use testkit::wait::eventually;
 
 use super::fake_node::{Announcing, FakeNode, Uploading, finished};
 
-/// Returns the command `client` with these arguments, in `directory`, for these nodes.
+/// Returns a `client` command that runs in `directory` against the given nodes.
 pub fn client(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_client"));
     let urls: Vec<&str> = nodes.iter().map(|node| node.url.as_str()).collect();
@@ -44,12 +44,12 @@ fn the_seeds_form_sends_its_requests_and_names_the_directory() {
     let ids: std::collections::BTreeSet<_> = node.seen().uploads.iter().map(|upload| upload.0).collect();
     assert_eq!(ids.len(), 5);
     let before = node.seen().uploads.len();
-    // The second run uses other ids, so that no answer comes from a cache. It replaces the results.
+    // The second run uses new request IDs, so no response is served from a cache. It overwrites the results.
     assert_eq!(run(directory.path(), &[&node], &["1", "5"]).0, 0);
     assert!(node.seen().uploads.iter().skip(before).all(|upload| !ids.contains(&upload.0)));
 }
 
-/// At 80 columns no example is wrapped, and no line is wider than the terminal.
+/// At 80 columns, no example wraps and no line exceeds the terminal width.
 #[test]
 fn the_help_of_every_command_fits_its_terminal() {
     let help = |command: &str, columns: &str| {
@@ -116,7 +116,7 @@ fn each_kind_of_error_is_one_line_with_its_exit_code() {
     let node = FakeNode::start(1);
     let refuse = |code| {
         let problem = Problem::new(code, "refused by the test");
-        // Refuse several uploads: the client repeats a request whose first answer comes too late.
+        // Reject several uploads, because the client retries if the first response is slow.
         node.set(|script| script.uploads = vec![Uploading::Refuse(Box::new(problem)); 9].into());
     };
     let check = |arguments: &[&str], expected: i32, part: &str| {
@@ -140,7 +140,7 @@ fn each_kind_of_error_is_one_line_with_its_exit_code() {
     assert!(!directory.path().join("encrypted_lsb_image.png").exists());
 }
 
-/// The promise: a script that asks for JSON gets errors as JSON on stderr, with a stable code.
+/// With `-o json`, errors are written to stderr as JSON with a stable code.
 #[test]
 fn with_json_an_error_is_one_line_of_json() {
     let directory = tempfile::tempdir().unwrap();
@@ -213,7 +213,7 @@ fn commands_to_nodes_answer_as_json_too() {
     assert_eq!(json_of("heal"), json!({"nodes": healed}));
 }
 
-/// The promise: `client hash` does not wait for a node that gets no entries or does not answer, but names it.
+/// `client hash` reports a lagging or unresponsive node instead of waiting for it.
 #[test]
 fn hash_names_who_is_cut_off_instead_of_waiting() {
     let directory = tempfile::tempdir().unwrap();
@@ -273,7 +273,7 @@ fn status_shows_all_nodes_as_a_table_and_as_json() {
 fn an_interrupt_keeps_what_was_done_and_exits_with_130() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
-    // The client repeats a request whose answer is late, so many uploads must hang.
+    // The client retries slow requests, so many uploads must hang.
     let uploads = [Uploading::Ok, Uploading::Ok].into_iter().chain(vec![Uploading::Hang; 99]);
     node.set(|script| script.uploads = uploads.collect());
     let child = client(directory.path(), &[&node], &["1", "5"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -348,11 +348,11 @@ fn a_label_is_read_back_as_its_json() {
     assert_eq!(run(directory.path(), &[], &["read-label", "plain.png"]).0, 3);
     let (code, stdout, _) = run(directory.path(), &[], &["capacity", "plain.png", "-o", "json"]);
     let json: serde_json::Value = serde_json::from_str(&stdout).unwrap();
-    // 64 × 64 pixels of three samples, one bit each, less the 32 bits of the length.
+    // 64 × 64 pixels × 3 samples at one bit each, minus the 32-bit length prefix.
     assert_eq!((code, &json["label_bytes"]), (0, &serde_json::json!(64 * 64 * 3 / 8 - 4)));
 }
 
-/// A PNG of 64 × 64 pixels.
+/// Returns a 64 × 64 PNG.
 fn picture() -> Vec<u8> {
     let mut file = std::io::Cursor::new(Vec::new());
     let pixels = image::RgbImage::from_fn(64, 64, |x, y| image::Rgb([x as u8, y as u8, 7]));

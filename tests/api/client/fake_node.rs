@@ -1,4 +1,4 @@
-//! A fake node without a cluster. It has the HTTP interface of a real one, and answers as the test tells it.
+//! A standalone fake node that serves the real HTTP API with scripted responses.
 
 use std::collections::VecDeque;
 use std::net::TcpListener;
@@ -19,7 +19,7 @@ use image_cloud_base::protocol::state_sync::FailCommand;
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, PeerStatus, RaftRole, Resources};
 use image_cloud_client::NodeAddress;
 
-/// How the node answers announcements of jobs.
+/// How the node responds to job announcements.
 #[derive(Clone, Debug)]
 pub enum Announcing {
     Answer,
@@ -28,7 +28,7 @@ pub enum Announcing {
     WrongJson,
 }
 
-/// How the node answers one upload.
+/// How the node responds to one upload.
 #[derive(Clone, Debug)]
 pub enum Uploading {
     Ok,
@@ -39,7 +39,7 @@ pub enum Uploading {
     Status(u16),
 }
 
-/// What the node does, and what it has seen.
+/// The node's scripted behavior and the requests that it has received.
 #[derive(Clone, Debug)]
 pub struct Script {
     pub state: NodeState,
@@ -47,11 +47,11 @@ pub struct Script {
     pub coordinator: Option<(u64, u16)>,
     pub placement: Option<u16>,
     pub announcing: Announcing,
-    /// The answers to the next uploads. When none is left, the answer is `Ok`.
+    /// Responses to upcoming uploads. Defaults to `Ok` once the queue is empty.
     pub uploads: VecDeque<Uploading>,
-    /// The refusal that the store returns instead of its one key.
+    /// If set, the key-value store returns this error instead of its key.
     pub store_refuses: Option<Problem>,
-    /// How many entries the node has applied, when it reports its hash.
+    /// The applied entry count reported with the state hash.
     pub applied: u64,
     pub without_quorum_ms: Option<u64>,
     pub seen: Seen,
@@ -61,7 +61,7 @@ pub struct Script {
 pub struct Seen {
     pub posts: usize,
     pub announced: Vec<RequestId>,
-    /// Request id, query, size.
+    /// The request ID, query string and body size of each upload.
     pub uploads: Vec<(RequestId, String, usize)>,
     pub failed_for: Vec<u64>,
     pub hashes: usize,
@@ -206,7 +206,7 @@ fn refusal(problem: &Problem) -> HttpResponse {
     HttpResponse::build(actix_web::http::StatusCode::from_u16(problem.status).unwrap()).json(problem)
 }
 
-/// Returns what a fake node makes of an image.
+/// Returns the output that a fake node produces for `image`.
 pub fn finished(image: &[u8]) -> Vec<u8> {
     [b"done:", image].concat()
 }
@@ -281,7 +281,7 @@ async fn fail(node: web::Data<Inside>, command: web::Json<FailCommand>) -> HttpR
     HttpResponse::Accepted().json(command.into_inner())
 }
 
-/// A store with one key, `session`, which expires at the end of 2030.
+/// Serves a store with a single key, `session`, which expires at the end of 2030.
 async fn store(node: web::Data<Inside>, request: HttpRequest) -> HttpResponse {
     if let Some(problem) = &node.script.lock().unwrap().store_refuses {
         return refusal(problem);

@@ -1,4 +1,4 @@
-//! The client library against fake nodes. The name of each test is the promise that it keeps.
+//! Tests the client library against fake nodes.
 
 mod cli;
 mod fake_node;
@@ -27,7 +27,7 @@ use fake_node::{Announcing, FakeNode, Uploading, finished};
 
 const SEED: u64 = 42;
 
-/// A job with `number` as its id.
+/// Returns a seal job with `number` as its request ID.
 fn job(number: u128) -> Job {
     Job {
         id: RequestId(number.to_be_bytes()),
@@ -42,7 +42,7 @@ fn nodes<const N: usize>() -> [FakeNode; N] {
     std::array::from_fn(|index| FakeNode::start(index as u16 + 1))
 }
 
-/// Timeouts so long that no node counts as late on a busy machine. A test about time sets its own.
+/// Returns settings with timeouts long enough for a busy machine. Timing tests override them.
 fn settings(nodes: &[FakeNode]) -> ClientSettings {
     ClientSettings {
         attempt_timeout: Duration::from_secs(20),
@@ -52,7 +52,6 @@ fn settings(nodes: &[FakeNode]) -> ClientSettings {
     }
 }
 
-/// A client that waits for announcements as long as clients do by default.
 fn hasty(nodes: &[FakeNode]) -> Cluster {
     let ClientSettings { announce_timeout, announce_hang, .. } = ClientSettings::new(Vec::new(), SEED);
     Cluster::new(ClientSettings { announce_timeout, announce_hang, ..settings(nodes) }).unwrap()
@@ -62,7 +61,7 @@ fn cluster(nodes: &[FakeNode]) -> Cluster {
     Cluster::new(settings(nodes)).unwrap()
 }
 
-/// An address at which no node listens.
+/// Returns an address with no listener.
 fn nobody() -> NodeAddress {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     NodeAddress { node: None, url: format!("http://{}", listener.local_addr().unwrap()) }
@@ -102,7 +101,8 @@ async fn the_coordinators_placement_is_followed_although_another_node_has_less_l
     all_know_coordinator(&nodes, 2, 3);
     nodes[2].set(|script| script.load = 9.0);
     let cluster = cluster(&nodes);
-    // The client learns the node ids from the first answers, so at the latest the second request can be placed by id.
+    // The client learns node IDs from the first responses, so it can follow placements from the second request at the
+    // latest.
     for number in 0..10 {
         let answer = cluster.run(job(number)).await.unwrap();
         assert_eq!(answer.node, NodeId(3));
@@ -149,7 +149,8 @@ async fn a_coordinator_that_hangs_is_waited_for_100_ms_and_then_no_more() {
     assert!(first.attempts[0].announce >= Duration::from_millis(95), "{:?}", first.attempts);
     assert!(first.attempts[0].took < Duration::from_secs(10), "{:?}", first.attempts);
 
-    // Then the coordinator answers late, and later not at all. That delays no request: 200 of them in a row do not take 200 × 100 ms.
+    // From here on, the coordinator is first slow and then unresponsive. Requests must not wait for it: 200 in a row
+    // take far less than 200 × 100 ms.
     let cluster = hasty(&nodes);
     let mut announcing = Duration::ZERO;
     for number in 2..202 {
@@ -157,7 +158,7 @@ async fn a_coordinator_that_hangs_is_waited_for_100_ms_and_then_no_more() {
     }
     assert!(announcing < Duration::from_secs(10), "{announcing:?}");
 
-    // The coordinator places requests again as soon as it answers.
+    // The coordinator resumes placement as soon as it responds again.
     nodes[0].set(|script| script.announcing = Announcing::Answer);
     let start = now();
     let mut number = 1000;
@@ -180,7 +181,7 @@ async fn a_silent_node_is_probed_at_a_gentle_pace() {
         cluster.run(job(number)).await.unwrap();
         number += 1;
     }
-    // Three announcements have timed out before, after 500 ms each.
+    // The first three announcements each timed out after 500 ms.
     let took = now().since(start);
     assert!(took >= Duration::from_millis(1500), "4 announcements to a node that hangs within {took:?}");
 }
@@ -248,7 +249,7 @@ async fn slow_jobs_get_the_time_they_need() {
     let cluster =
         Cluster::new(ClientSettings { attempt_timeout: Duration::from_millis(200), ..settings(&nodes) }).unwrap();
     let answer = cluster.run(job(1)).await.unwrap();
-    // The attempts may take 200 ms, 400 ms and 800 ms. On a busy machine there may be a few more.
+    // The attempt timeouts are 200 ms, 400 ms and 800 ms. A busy machine may need a few more attempts.
     assert!((3..9).contains(&answer.attempts.len()), "{:?}", failures(&answer));
     let next = cluster.run(job(2)).await.unwrap();
     assert!(next.attempts.len() < 3, "it does not know: {:?}", failures(&next));
@@ -311,7 +312,7 @@ async fn a_node_that_comes_back_is_used_again() {
         let cluster = cluster.clone();
         async move { cluster.run(job(1)).await }
     });
-    // At first the port accepts a connection and drops it, as a dying process does. Then a node listens there.
+    // First accept and drop a connection, as a crashing process would. Then start a node on the same port.
     let listener = tokio::task::spawn_blocking(move || {
         drop(listener.accept().unwrap());
         listener
@@ -348,7 +349,7 @@ async fn fifty_requests_without_a_coordinator_do_not_herd() {
     let cluster = cluster(&nodes);
     let answers = join_all((0..50).map(|number| cluster.run(job(number)))).await;
     assert!(answers.iter().all(Result::is_ok));
-    // If only the reported loads counted, node 1 would get all requests.
+    // Based on reported load alone, node 1 would get every request.
     let shares: Vec<usize> = nodes.iter().map(|node| node.seen().uploads.len()).collect();
     assert_eq!(shares.iter().sum::<usize>(), 50);
     assert!(shares.iter().all(|&share| share >= 10), "{shares:?}");
@@ -387,7 +388,7 @@ async fn a_cluster_without_nodes_or_with_a_wrong_address_is_refused() {
     assert!(matches!(Cluster::new(ClientSettings::new(wrong, SEED)), Err(ClientError::BadAddress { .. })));
 }
 
-/// The client sends its token wherever there is TLS, so no node may lead it from one scheme to the other.
+/// The client sends its token over any TLS connection, so a node must not be able to redirect it to a different scheme.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_another_scheme_is_not_followed() {
     let nodes = vec![node_that_says(Some(redirection("https://127.0.0.1:1"))).await.0];
@@ -396,14 +397,16 @@ async fn a_leader_of_another_scheme_is_not_followed() {
     assert!(refused.contains("https://127.0.0.1:1, which is not http: that is not followed"), "{refused}");
 }
 
-/// "No quorum" says that nothing was done, but only by this attempt. An earlier one may have broken off after it was sent.
+/// A no-quorum error only proves that this attempt had no effect. An earlier attempt may have been disconnected after
+/// its request was sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_may_have_been_done_is_not_reported_as_refused() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     let problem = Problem::new(ProblemCode::NoQuorum, "no quorum");
     let answer = http_answer("503 Service Unavailable", &serde_json::to_string(&problem).unwrap());
-    // A node that reads from this many connections and breaks them off. It refuses the requests on all others.
+    // Starts a node that drops the given number of connections after reading the request, and rejects all later
+    // requests.
     let node = async |breaks_off: usize| {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -426,7 +429,7 @@ async fn a_write_that_may_have_been_done_is_not_reported_as_refused() {
             let nodes = vec![node(breaks_off).await, node(0).await];
             let cluster = Cluster::new(ClientSettings::new(nodes, SEED)).unwrap();
             let failed = cluster.write(id, &batch).await.unwrap_err();
-            // On a busy machine the refusal may come too late, and then the outcome is unknown.
+            // On a busy machine, the rejection can arrive too late, which makes the outcome unknown.
             (breaks_off > 0 || failed.refusal() != Some(ProblemCode::OutcomeUnknown)).then_some(failed)
         })
         .await;
@@ -435,7 +438,8 @@ async fn a_write_that_may_have_been_done_is_not_reported_as_refused() {
     }
 }
 
-/// Starts a server that answers each connection with these bytes, or never. Counts the connections.
+/// Starts a server that sends a fixed response on every connection, or never responds if given `None`. Returns its
+/// address and a connection counter.
 async fn node_that_says(answer: Option<String>) -> (NodeAddress, Arc<AtomicUsize>) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -464,13 +468,14 @@ fn http_answer(status: &str, body: &str) -> String {
     )
 }
 
-/// The answer of a node that follows the leader at this URL.
+/// Returns a follower's redirect to the leader at this URL.
 fn redirection(leader: &str) -> String {
     let problem = Problem { leader: Some(leader.to_owned()), ..Problem::new(ProblemCode::NotLeader, "node 2 leads") };
     http_answer("307 Temporary Redirect", &serde_json::to_string(&problem).unwrap())
 }
 
-/// The promise: a silent leader, which the others still name, delays a request only once. Then the client asks all other nodes first.
+/// An unresponsive leader that followers still redirect to delays a request only once. After that, the client tries all
+/// other nodes first.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_silent_is_not_asked_again_before_the_others() {
     let (silent, asked) = node_that_says(None).await;
@@ -480,11 +485,11 @@ async fn who_is_silent_is_not_asked_again_before_the_others() {
     let nodes = vec![node_that_says(Some(follower)).await.0, silent, other];
     let cluster = Cluster::new(ClientSettings::new(nodes, SEED)).unwrap();
     cluster.write(RequestId([7; 16]), &Batch { operations: Vec::new() }).await.unwrap();
-    // If the other node is late itself, the client asks both again.
+    // If the other node is also slow, the client retries both.
     assert!(asked.load(Ordering::Relaxed) == 1 || other_asked.load(Ordering::Relaxed) > 1);
 }
 
-/// The promise: a client that waits is no burden to the nodes, whatever they say while they cannot answer.
+/// A retrying client must not flood the nodes, regardless of which transient error they return.
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_is_asked_again_without_a_pause() {
     let (silent, _) = node_that_says(None).await;
@@ -512,7 +517,7 @@ async fn nobody_is_asked_again_without_a_pause() {
     futures::future::join_all(asked).await;
 }
 
-/// The promise: the error of a write without an answer says that it may have been done, and has the id for repeating it.
+/// When a write gets no response, the error reports an unknown outcome and includes the request ID for a retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_without_an_answer_says_that_it_may_have_been_done() {
     let nodes = vec![node_that_says(None).await.0];
@@ -523,7 +528,7 @@ async fn a_write_without_an_answer_says_that_it_may_have_been_done() {
     assert!(failed.to_string().contains(&format!("repeat it with --request-id {id}")), "{failed}");
 }
 
-/// Answers one request with these bytes, and then closes the connection. The thread returns the request's first line.
+/// Serves `text` as an event stream for one request, then closes the connection. The thread returns the request line.
 fn answer_once(text: String) -> (NodeAddress, std::thread::JoinHandle<String>) {
     use std::io::{BufRead, BufReader, Write};
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -546,8 +551,8 @@ fn change(revision: u64, key: &str) -> String {
     format!("data: {}\n\n", serde_json::to_string(&changed).unwrap())
 }
 
-/// The connection breaks between two changes of one revision, before any revision was complete. The watch goes on from where it began, and
-/// returns each change once.
+/// The connection drops between two changes of one revision, before any revision is complete. The watch resumes from
+/// its starting revision and yields each change exactly once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_that_breaks_within_a_revision_misses_nothing_and_repeats_nothing() {
     let (first, one) = answer_once(format!("id: 5\n: watching\n\n{}", change(6, "a")));
@@ -564,7 +569,7 @@ async fn a_watch_that_breaks_within_a_revision_misses_nothing_and_repeats_nothin
     assert!(two.join().unwrap().contains("after=5"));
 }
 
-/// The promise: events that no real node sends are errors, and the client does not ask for them again for ever.
+/// Invalid events are reported as errors instead of being retried forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_without_end_and_one_that_is_no_change_are_errors() {
     for event in [format!("data: {}", "x".repeat(5 << 20)), "data: {}\n\n".to_owned()] {

@@ -1,4 +1,4 @@
-//! `client shell` as a process, reading from a pipe.
+//! Tests `client shell` with piped input.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -6,7 +6,7 @@ use std::process::Stdio;
 use super::cli::client;
 use super::fake_node::{FakeNode, finished};
 
-/// Pipes these lines into the shell. Returns exit code, stdout and stderr.
+/// Pipes a script into the shell and returns its exit code, stdout and stderr.
 fn pipe(node: &FakeNode, directory: &std::path::Path, lines: &str) -> (i32, String, String) {
     let mut shell = client(directory, &[node], &["shell"]);
     let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -16,13 +16,13 @@ fn pipe(node: &FakeNode, directory: &std::path::Path, lines: &str) -> (i32, Stri
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// The promise: a script goes on after an error, and its exit code is that of the last error.
+/// A script continues after an error and exits with the code of the last error.
 #[test]
 fn piped_commands_run_one_after_another() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     node.set(|script| script.coordinator = Some((4, 1)));
-    // The first line begins with the byte order mark that some editors write.
+    // The first line starts with a byte order mark, as written by some editors.
     let lines = "\u{feff}# who leads?\n\nclient leader\nnonsense\nset 'a b\nshell\nencrypt 'no cat.jpg'\nhelp leader\nleader -o json\n";
     let (code, stdout, stderr) = pipe(&node, directory.path(), lines);
     assert_eq!(code, 3, "{stderr}");

@@ -1,4 +1,5 @@
-//! Nodes within one test process that talk over TCP. They have listener, connections and Raft, but no actors and no HTTP.
+//! In-process Raft test cluster over TCP. Each node has a listener, peer connections and Raft, but no actor or HTTP
+//! server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,15 +35,15 @@ use tokio::sync::watch;
 
 pub use testkit::wait::{DEADLINE, eventually, wait_for};
 
-/// How long a voter refuses to elect a new leader after it last heard the current one. On a busy machine a healthy leader may be silent for
-/// a while, and a vote may take nearly as long.
+/// Time after the last leader contact during which a voter rejects vote requests. Generous, because on a loaded machine
+/// a healthy leader can stall and a vote can take almost as long.
 pub const LEASE: Duration = Duration::from_secs(2);
 
-/// How many writes may wait at a leader. Here hundreds of writers start at the same moment, and no HTTP server admits them one after
-/// another.
+/// Capacity of the leader's write queue. Tests start hundreds of writers simultaneously, with no HTTP server to pace
+/// them.
 pub const WAITING_WRITES: usize = 1024;
 
-/// How long a connection may take to open. This is generous, because an election is not repeated when one of its messages is lost.
+/// Generous, because the harness does not retry an election whose message is lost.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Transport {
@@ -82,7 +83,7 @@ impl RaftTransport for Transport {
     }
 }
 
-/// The messages that a node has received.
+/// Messages received by a node.
 #[derive(Default)]
 pub struct Heard {
     pub heartbeats: Vec<Heartbeat>,
@@ -155,7 +156,7 @@ impl Running {
         result.map(|applied| applied.position).map_err(|error| error.to_string())
     }
 
-    /// Campaigns. If Raft is too busy to answer, it has begun nothing, and the call is repeated.
+    /// Starts a campaign, retrying if Raft times out. A call that timed out has not started an election.
     #[track_caller]
     pub fn campaign(&self, campaign: Campaign, vacancy: Option<Leadership>) -> Result<(), CampaignError> {
         eventually("an answer to a campaign", || {
@@ -164,7 +165,7 @@ impl Running {
         })
     }
 
-    /// Hands over the lead. Repeats the call like [`Running::campaign`].
+    /// Transfers leadership, retrying like [`Running::campaign`].
     #[track_caller]
     pub fn hand_over(&self, to: MemberId) -> Result<(), HandOverError> {
         eventually("an answer to a hand-over", || {
@@ -173,7 +174,7 @@ impl Running {
         })
     }
 
-    /// The numbers that were recorded with [`Running::propose`].
+    /// Returns the applied markers, as passed to [`Running::propose`].
     pub fn recorded(&self) -> Vec<u64> {
         self.raft.elections().iter().map(|result| result.took_micros).collect()
     }
@@ -181,14 +182,14 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Like `kill -9`: every task is dropped where it stands, and no peer is told.
+        // Like `kill -9`: all tasks are dropped immediately, without notifying peers.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_secs(5));
         }
     }
 }
 
-/// Returns a command that can be recognised by its number.
+/// Builds a command that tests can identify by its marker.
 pub fn record(number: u64) -> Command {
     Command::RecordElection(ElectionResult {
         coordinator: Leadership { term: Term(0), node: NodeId(1) },
@@ -220,23 +221,23 @@ pub fn heartbeat(member: MemberId, sequence: u64) -> Heartbeat {
     }
 }
 
-/// A cluster whose directories and addresses stay, while nodes start and end.
+/// A cluster whose data directories and addresses persist across node restarts.
 pub struct Cluster {
     root: tempfile::TempDir,
     addresses: BTreeMap<NodeId, SocketAddr>,
-    /// Ports are held until their node starts for the first time, so that no other test gets them.
+    /// Listeners held until each node first starts, so that other tests cannot take the ports.
     held: BTreeMap<NodeId, std::net::TcpListener>,
     pub nodes: BTreeMap<NodeId, Running>,
     authority: Authority,
     pub snapshot_after: u64,
     pub keep_after_snapshot: u64,
-    /// Chunks of snapshots that nodes have sent to one another.
+    /// Number of snapshot chunks sent by all nodes.
     pub snapshot_chunks: Arc<AtomicU64>,
-    /// While set, no append of any node arrives; heartbeats do.
+    /// While set, all appends are dropped. Heartbeats are still delivered.
     pub loses_appends: Arc<AtomicBool>,
-    /// How many more requests for votes and transfers arrive. All later ones are lost.
+    /// Number of vote and transfer requests still to be delivered. Later ones are dropped.
     pub votes_left: Arc<AtomicU64>,
-    /// How many requests for votes and transfers were lost.
+    /// Number of vote and transfer requests dropped so far.
     pub votes_lost: Arc<AtomicU64>,
 }
 
@@ -263,7 +264,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts all nodes and forms a cluster that node 1 leads.
+    /// Starts all nodes and bootstraps the cluster with node 1 as leader.
     pub fn begun(count: u16) -> Cluster {
         let mut cluster = Cluster::new(count);
         cluster.start_all();
@@ -279,17 +280,17 @@ impl Cluster {
 
     pub fn begin(&self) {
         let begun = self.node(1).run(self.node(1).raft.group().initialise(self.first_members()));
-        // On a slow disk the call may time out, but the initialisation goes on.
+        // On a slow disk the call may time out, but initialization continues in the background.
         assert!(matches!(begun, Ok(()) | Err(CampaignError::Hung(_))), "{begun:?}");
         self.led_by(1);
     }
 
-    /// All running nodes with their addresses.
+    /// Returns all running nodes and their addresses.
     pub fn first_members(&self) -> BTreeMap<MemberId, Place> {
         self.nodes.values().map(|node| (node.member, self.place(node.member.node))).collect()
     }
 
-    /// The addresses of a node. The one for HTTP is never used.
+    /// Returns a node's addresses. The HTTP address is a placeholder.
     fn place(&self, node: NodeId) -> Place {
         Place::new(SocketAddr::from(([127, 0, 0, 1], node.0)), self.addresses[&node])
     }
@@ -381,12 +382,12 @@ impl Cluster {
         NodeTls::new(&credentials).unwrap()
     }
 
-    /// Kills a node, without a word to its peers.
+    /// Kills a node without notifying its peers.
     pub fn kill(&mut self, node: u16) {
         self.nodes.remove(&NodeId(node)).expect("it runs");
     }
 
-    /// Deletes the data of a node.
+    /// Deletes a node's data directory.
     pub fn wipe(&mut self, node: u16) {
         std::fs::remove_dir_all(self.path(node)).unwrap();
     }
@@ -395,7 +396,7 @@ impl Cluster {
         &self.nodes[&NodeId(node)]
     }
 
-    /// Waits until all running nodes know that `node` leads. Returns the term.
+    /// Waits until all running nodes report `node` as leader, and returns the term.
     #[track_caller]
     pub fn led_by(&self, node: u16) -> Term {
         eventually(&format!("all know that node {node} leads"), || {
@@ -408,7 +409,7 @@ impl Cluster {
         })
     }
 
-    /// Proposes at `node` until the entry is committed: a new leader needs a moment.
+    /// Proposes on `node` until the entry commits, since a new leader may not accept writes immediately.
     #[track_caller]
     pub fn commit(&self, node: u16, number: u64) -> LogPosition {
         eventually("a commit", || self.node(node).propose(number).ok())
@@ -423,7 +424,7 @@ impl Cluster {
     }
 }
 
-/// Connects to the members of each new membership, as the node's actor does.
+/// Updates the peer connections on every membership change, as the node actor does.
 async fn follow(links: Links, mut memberships: watch::Receiver<Membership>) {
     loop {
         let membership = memberships.borrow_and_update().clone();
@@ -434,7 +435,7 @@ async fn follow(links: Links, mut memberships: watch::Receiver<Membership>) {
     }
 }
 
-/// The tasks of a node that was just killed may still hold its files.
+/// Opens the data directory, retrying while the tasks of a just-killed node still hold its files.
 fn open_data(path: &Path, node: NodeId) -> DataDir {
     eventually("the data directory is free", || DataDir::open(path, node).ok())
 }

@@ -1,4 +1,4 @@
-//! Raft over TCP and disk. Three nodes run in this process, each on its own runtime, which can be killed.
+//! Raft tests over real TCP and disk. Three nodes run in-process, each on its own runtime so that it can be killed.
 #![expect(clippy::disallowed_methods, reason = "deadlines of tests are real time")]
 
 mod harness;
@@ -21,13 +21,13 @@ use image_cloud_node::transport::{CallError, probe};
 
 use self::harness::{Cluster, DEADLINE, LEASE, WAITING_WRITES, eventually, heartbeat, wait_for};
 
-/// Campaigns as the election core does: again after every refusal, until the node leads. An election that has begun (the term shows it)
-/// gets its time, because another one would cost one more term.
+/// Campaigns like the election core, retrying after each rejection until the node is leader. Once the term has
+/// advanced, the election is given time to finish, because a retry would cost another term.
 fn campaign_until_led(cluster: &Cluster, node: u16, campaign: Campaign, vacancy: Option<Leadership>) -> Term {
     let running = cluster.node(node);
     let before = running.view().term;
     eventually("the campaign is won", || {
-        // The result of the call does not matter: the view shows a success, and a refused campaign is repeated.
+        // Ignore the result: success shows up in the view, and a rejected campaign is retried.
         let _ = running.run(running.raft.group().campaign(campaign, vacancy));
         let asked = Instant::now();
         loop {
@@ -76,7 +76,7 @@ fn two_nodes_that_begin_with_the_same_members_end_up_with_one_leader() {
     cluster.start_all();
     let members = cluster.first_members();
     for node in [1, 2] {
-        // The second node may find that the cluster has begun already.
+        // The second node may find that the cluster is already initialized.
         let _ = cluster.node(node).run(cluster.node(node).raft.group().initialise(members.clone()));
     }
     let leader = eventually("one leader that all know", || {
@@ -109,7 +109,8 @@ fn an_agreed_death_is_confirmed_at_once_and_nothing_is_lost() {
     assert_eq!(cluster.led_by(2), after, "the old leader follows");
 }
 
-/// A leader that dies after its first heartbeat and before its first append is replaced at once, without the dead-man switch.
+/// A leader that dies between its first heartbeat and its first append is replaced immediately, without the dead-man
+/// switch.
 #[test]
 fn a_leader_that_never_appended_anything_is_succeeded_at_once() {
     let mut cluster = Cluster::begun(3);
@@ -178,12 +179,12 @@ fn an_agreed_death_does_not_bypass_the_check_of_the_log() {
 fn a_pre_vote_does_not_depose_a_healthy_leader() {
     let cluster = Cluster::begun(3);
     let term = cluster.led_by(1);
-    // Wait longer than a lease lasts that is not renewed.
+    // Run for longer than an unrenewed lease would last.
     let until = Instant::now() + LEASE * 3 / 2;
     let mut commits = Vec::new();
     while Instant::now() < until {
         cluster.node(2).campaign(Campaign::PreVote, None).unwrap();
-        // On a busy machine the leader's own lease may run out for a moment. Then it commits again in the same term.
+        // On a loaded machine the leader's lease may lapse briefly. It then resumes committing in the same term.
         cluster.commit(1, commits.len() as u64);
         commits.push(commits.len() as u64);
         std::thread::sleep(Duration::from_millis(10));
@@ -227,8 +228,8 @@ fn leadership_is_handed_over_to_a_ready_node_only() {
     cluster.all_recorded(&[1, 2, 3]);
 }
 
-/// When the transfer of a hand-over (E4) is lost, the leader goes on refusing every write, and does not renew its lease. When the lease has
-/// run out, another node's pre-vote replaces the leader.
+/// E4: if the leadership transfer message is lost, the leader keeps rejecting writes and stops renewing its lease. Once
+/// the lease expires, another node's pre-vote replaces it.
 #[test]
 fn a_lost_hand_over_is_repaired_by_a_pre_vote_of_another_node() {
     let cluster = Cluster::begun(3);
@@ -237,14 +238,14 @@ fn a_lost_hand_over_is_repaired_by_a_pre_vote_of_another_node() {
     cluster.all_recorded(&[1]);
     let leader = cluster.node(1);
     eventually("node 2 answers in time", || {
-        // Only the question for the end of the target's log arrives, and nothing after it.
+        // Deliver only the query for the target's last log position, and drop everything after it.
         cluster.votes_left.store(1, Ordering::Relaxed);
         leader.hand_over(cluster.node(2).member).ok()
     });
     eventually("the leader refuses writes", || leader.propose(2).err());
     assert_eq!(leader.view().leader, Some(NodeId(1)), "it holds that it leads");
-    // The leader refuses writes even before it sends the transfer, and it sends the transfer to both others. Both messages must be lost
-    // before votes can arrive again.
+    // The leader starts rejecting writes before it sends the transfer message to both followers. Wait until both
+    // messages are dropped before delivering votes again.
     eventually("the transfer is lost", || (cluster.votes_lost.load(Ordering::Relaxed) >= 2).then_some(()));
     cluster.votes_left.store(u64::MAX, Ordering::Relaxed);
     let after = campaign_until_led(&cluster, 3, Campaign::PreVote, None);
@@ -253,7 +254,8 @@ fn a_lost_hand_over_is_repaired_by_a_pre_vote_of_another_node() {
     cluster.all_recorded(&[1, 3]);
 }
 
-/// In a rolling restart the lead is handed over to a node that has just come back and has received nothing new since.
+/// During a rolling restart, leadership is transferred to a node that has just restarted and has received no entries
+/// since.
 #[test]
 fn leadership_is_handed_over_to_a_node_that_has_just_come_back() {
     let mut cluster = Cluster::begun(3);
@@ -269,7 +271,7 @@ fn leadership_is_handed_over_to_a_node_that_has_just_come_back() {
     assert_eq!(cluster.led_by(2), Term(term.0 + 1));
 }
 
-/// Under load there are always entries on their way. The target waits for them, and no acknowledged write is lost.
+/// Under load, entries are always in flight. The transfer target waits for them, so no acknowledged write is lost.
 #[test]
 fn leadership_is_handed_over_under_load() {
     let cluster = Cluster::begun(3);
@@ -279,7 +281,7 @@ fn leadership_is_handed_over_under_load() {
         let leader = cluster.node(from.0);
         std::thread::scope(|scope| {
             for writer in 0..4 {
-                // Some of these writes are refused during the hand-over.
+                // Some of these writes are rejected during the transfer.
                 scope.spawn(move || {
                     (0..30).for_each(|number| drop(leader.propose(1000 * round + 100 * writer + number)));
                 });
@@ -293,7 +295,7 @@ fn leadership_is_handed_over_under_load() {
     }
 }
 
-/// Adds one to the writer's own counter. A repeated call has the same request id, so it is done once.
+/// Increments the writer's counter. Retries use the same request ID and are deduplicated.
 async fn add(raft: &RaftNode, writer: u64, number: u64) -> Result<i64, ProposeError> {
     let mut id = [0; 16];
     id[..8].copy_from_slice(&writer.to_be_bytes());
@@ -306,13 +308,13 @@ async fn add(raft: &RaftNode, writer: u64, number: u64) -> Result<i64, ProposeEr
     }
 }
 
-/// Like [`add`], but repeats the call until it is done: writes that wait behind a stalled disk are refused.
+/// Like [`add`], but retries until it succeeds, since writes queued behind a stalled disk are rejected.
 async fn added(raft: &RaftNode, writer: u64, number: u64) -> i64 {
     wait_for("the write is done", async || add(raft, writer, number).await.ok()).await
 }
 
-/// Each write is answered in its writer's order, and done once. Without a quorum, writes behind the stalled entry are refused and not taken.
-/// The outcome of the stalled ones shows when their ids are sent again.
+/// Each writer's writes are applied in order and exactly once. Without a quorum, writes queued behind the stalled entry
+/// are rejected without being proposed. Retrying the stalled writes with the same IDs resolves their outcome.
 #[test]
 fn many_writers_are_answered_once_each_and_told_when_there_is_no_quorum() {
     const WRITERS: u64 = 100;
@@ -333,7 +335,7 @@ fn many_writers_are_answered_once_each_and_told_when_there_is_no_quorum() {
         cluster.loses_appends.store(true, Ordering::Relaxed);
         let stalled = join_all((0..WRITERS).map(|writer| add(&leader.raft, writer, WRITES)));
         let behind = async {
-            // Long after the first writes were taken, and before the leader gives them up.
+            // Start well after the first writes are proposed, but before the leader times them out.
             tokio::time::sleep(Duration::from_secs(2)).await;
             let begun = Instant::now();
             let refused = join_all((WRITERS..2 * WRITERS).map(|writer| add(&leader.raft, writer, 0))).await;
@@ -357,13 +359,13 @@ fn many_writers_are_answered_once_each_and_told_when_there_is_no_quorum() {
     });
 }
 
-/// Under overload the log is never idle. While an entry is being committed, the full number of writes can wait for the next one, because
-/// the writes in the entry hold no slot.
+/// Writes in an in-flight entry hold no queue slots, so a full batch can queue for the next entry. This keeps the log
+/// busy under overload.
 #[test]
 fn an_entry_that_is_being_committed_keeps_nobody_from_waiting() {
     let cluster = Cluster::begun(3);
     let leader = cluster.node(1);
-    // If this test is held up for half a second, it sees the refusals of waiting writes. So it makes several attempts.
+    // If the test stalls for 500 ms, queued writes are rejected and the check fails spuriously, so try several times.
     let has_room_before_any_answer = (0..5).any(|attempt| {
         cluster.commit(1, attempt);
         cluster.loses_appends.store(true, Ordering::Relaxed);
@@ -430,7 +432,8 @@ fn a_node_that_lags_behind_the_log_gets_a_snapshot() {
     cluster.keep_after_snapshot = 0;
     cluster.start_all();
     cluster.begin();
-    // The leader still has the entries that it is sending to node 3. So after one absence the log alone may be enough, without a snapshot.
+    // The leader retains entries that are in flight to node 3, so after one outage the log alone may suffice. Repeat
+    // until a snapshot is needed.
     let mut expected: Vec<u64> = Vec::new();
     let begun = Instant::now();
     loop {
@@ -447,7 +450,7 @@ fn a_node_that_lags_behind_the_log_gets_a_snapshot() {
         }
     }
 
-    // After a restart the snapshot still has the cluster's id, too.
+    // The snapshot also preserves the cluster ID across a restart.
     cluster.kill(3);
     cluster.start(3);
     cluster.all_recorded(&expected);
@@ -466,11 +469,11 @@ fn a_wiped_node_neither_votes_nor_appends() {
     cluster.start(3);
     assert_ne!(cluster.node(3).member, old);
 
-    // The node gets no entry ...
+    // The wiped node receives no entries.
     cluster.commit(1, 2);
     eventually("node 2 has the entry", || (cluster.node(2).recorded() == [1, 2]).then_some(()));
     assert_eq!(cluster.node(3).view().last_log.length, 0);
-    // ... and when node 1 is killed, its vote does not make node 2 leader: two of the three voters are gone.
+    // With node 1 killed, two of the three voters are gone, so the wiped node's vote must not elect node 2.
     cluster.kill(1);
     let until = Instant::now() + Duration::from_millis(800);
     while Instant::now() < until {
@@ -506,7 +509,7 @@ fn heartbeats_election_messages_and_state_sync_arrive_and_an_end_is_reported() {
     let response = cluster.node(1).run(cluster.node(1).links.state_sync(NodeId(2), request, Duration::from_secs(5)));
     assert!(response.unwrap().active);
 
-    // Node 2 connects to node 1. When it is killed, node 1 learns that at once.
+    // Node 2 connects to node 1, which detects the disconnect as soon as node 2 is killed.
     eventually("a heartbeat arrives", || {
         cluster.node(2).links.heartbeat(heartbeat(two, 1));
         (!cluster.node(1).heard.lock().unwrap().heartbeats.is_empty()).then_some(())
@@ -515,7 +518,7 @@ fn heartbeats_election_messages_and_state_sync_arrive_and_an_end_is_reported() {
     cluster.kill(2);
     eventually("the end is reported", || (cluster.node(1).heard.lock().unwrap().closed == [two]).then_some(()));
 
-    // When node 2 comes back, node 1's heartbeats reach it again without a call to reconnect.
+    // After node 2 restarts, node 1 reconnects automatically and its heartbeats arrive again.
     cluster.start(2);
     let back = Instant::now();
     eventually("a heartbeat arrives", || {
@@ -532,8 +535,8 @@ fn a_failed_node_is_silent_and_its_connections_stay_open() {
     cluster.start_all();
     let two = cluster.node(2).member;
     let request = || StateSync { node: NodeId(1), applied: 0 };
-    // A heartbeat's number says when it was sent: 1 before the failure, 2 during it, 3 after it. Counting them would not do, because one
-    // that was sent before may still arrive after the gate has closed.
+    // The sequence number identifies when a heartbeat was sent: 1 before the failure, 2 during it, 3 after it. Counting
+    // heartbeats would be racy, because an earlier one may arrive after the gate closes.
     let heard = |cluster: &Cluster, sequence: u64| {
         cluster.node(1).heard.lock().unwrap().heartbeats.iter().any(|heard| heard.sequence == sequence)
     };
@@ -554,7 +557,7 @@ fn a_failed_node_is_silent_and_its_connections_stay_open() {
     assert!(before.elapsed() >= Duration::from_millis(200));
     cluster.node(2).links.heartbeat(heartbeat(two, 2));
 
-    // The node accepts new connections and never answers on them.
+    // The node accepts new connections but never responds on them.
     let found = cluster.node(1).run(probe(&cluster.address(2).into(), Duration::from_secs(1)));
     assert_eq!(found, ProbeOutcome::Connected);
     let mut stranger = std::net::TcpStream::connect(cluster.address(2)).unwrap();
@@ -567,7 +570,7 @@ fn a_failed_node_is_silent_and_its_connections_stay_open() {
     assert!(cluster.node(1).heard.lock().unwrap().closed.is_empty(), "connections stay open");
 
     cluster.node(2).gate.open();
-    // Connections on which a question was lost end now.
+    // Connections that dropped a request are now closed.
     eventually("node 2 answers", || ask(&cluster, 1, 2, 5_000).ok());
     eventually("node 2 is answered", || ask(&cluster, 2, 1, 5_000).ok());
     eventually("heartbeats go on", || {

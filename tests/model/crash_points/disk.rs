@@ -1,4 +1,5 @@
-//! A disk that knows what was synced. It takes the events of a recording, and returns what a power cut may leave.
+//! A simulated disk that tracks unsynced data. It replays recorded events and produces the states that a power loss
+//! could leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,21 +10,21 @@ use rand::rngs::SmallRng;
 
 use super::recording::Event;
 
-/// The contents of files, by their names below the recorded root.
+/// File contents, keyed by path relative to the recording root.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// What becomes of data that was written and not synced.
+/// The effect of a power loss on unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// All of it is lost.
+    /// All unsynced data is lost.
     Lost,
-    /// All of it is there.
+    /// All unsynced data survives.
     Kept,
-    /// The data ends at some byte, and so does what was appended to the file.
+    /// The write is torn at a random byte, and any appended length ends there too.
     Cut,
-    /// The data ends at some byte, but the file already has its full length.
+    /// The write is torn at a random byte, but the file is zero-filled to its full length.
     Blank,
-    /// A block of the data is lost, and what follows it is there.
+    /// One block is lost, but the data after it survives.
     Hole,
 }
 
@@ -33,7 +34,7 @@ enum Change {
     Truncate(usize),
 }
 
-/// Whether these are only zeros, which the log writes ahead of its frames. They are no frame themselves.
+/// Returns whether `bytes` is all zeros. The log preallocates with zeros, which are not a frame.
 pub fn is_blank(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
@@ -49,7 +50,8 @@ impl Change {
         }
     }
 
-    /// How many bytes this change writes that can be missed. Zeros cannot: they are only written where nothing is.
+    /// Returns the number of written bytes whose loss is observable. All-zero writes count as 0, because they only fill
+    /// unused space.
     fn written(&self) -> usize {
         match self {
             Change::Write { bytes, .. } if !is_blank(bytes) => bytes.len(),
@@ -57,7 +59,7 @@ impl Change {
         }
     }
 
-    /// Returns this change with only the first bytes that it writes.
+    /// Returns this operation limited to its first `length` bytes.
     fn first(&self, length: usize) -> Change {
         match self {
             Change::Write { offset, bytes } => Change::Write { offset: *offset, bytes: bytes[..length].to_vec() },
@@ -84,7 +86,7 @@ impl File {
         match fate {
             Fate::Lost => self.synced.clone(),
             Fate::Kept => self.seen(),
-            // A change of a file's length is a single step: it is done or not.
+            // A length change is atomic.
             _ if all == 0 => {
                 if rng.random_bool(0.5) {
                     self.seen()
@@ -113,7 +115,7 @@ impl File {
         }
     }
 
-    /// Returns the content after this many unsynced bytes, with the changes of length before them.
+    /// Returns the content after applying the first `bytes` unsynced bytes and any length changes that precede them.
     fn written_up_to(&self, bytes: usize) -> Vec<u8> {
         let mut content = self.synced.clone();
         let mut left = bytes;
@@ -166,14 +168,14 @@ pub struct Disk {
     files: Vec<File>,
     names: Names,
     synced_names: Names,
-    /// Changes of names, in order, that are not durable yet: their directory was not synced.
+    /// Creates, renames and removals, in order, whose directory has not been synced.
     namings: Vec<Naming>,
-    /// Directories whose own names are not durable yet. Without its name, everything in a directory is lost.
+    /// Directories whose own entry is not yet durable. Losing the entry loses the directory's contents.
     new_directories: BTreeSet<String>,
 }
 
 impl Disk {
-    /// Returns a disk on which these files are durable.
+    /// Creates a disk on which `files` are durable.
     pub fn holding(files: &Files) -> Disk {
         let mut disk = Disk::default();
         for (name, content) in files {
@@ -184,7 +186,7 @@ impl Disk {
         disk
     }
 
-    /// Does what the recorded process did next.
+    /// Replays one recorded event.
     pub fn apply(&mut self, event: &Event) {
         match event {
             Event::Create(name) => {
@@ -227,19 +229,20 @@ impl Disk {
         self.files[file].pending.push(change);
     }
 
-    /// The files as every process sees them, even after the one that wrote them was killed.
+    /// Returns the files as seen through the page cache, which survives a process crash.
     pub fn seen(&self) -> Files {
         self.names.iter().map(|(name, file)| (name.clone(), self.files[*file].seen())).collect()
     }
 
-    /// Whether a power cut now would lose nothing.
+    /// Returns whether all changes are durable.
     pub fn is_synced(&self) -> bool {
         self.namings.is_empty()
             && self.new_directories.is_empty()
             && self.names.values().all(|file| self.files[*file].pending.is_empty())
     }
 
-    /// Returns what a power cut leaves. Changes of names survive in their order, as in a journal. The data of each file has its own fate.
+    /// Returns the files that survive a power loss. Namespace operations persist in order, as in a journaling file
+    /// system. Each file's data is damaged independently.
     pub fn after_power_cut(&self, fate: Fate, rng: &mut SmallRng) -> Files {
         let kept = match fate {
             Fate::Lost => 0,
@@ -255,7 +258,7 @@ impl Disk {
     }
 }
 
-/// Writes these files below `root`, and makes the directories that they and the program need.
+/// Writes `files` under `root`, creating their parent directories and `directories`.
 pub fn write(root: &Path, files: &Files, directories: &[&str]) {
     for directory in directories {
         fs::create_dir_all(root.join(directory)).unwrap();

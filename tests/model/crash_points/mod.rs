@@ -1,12 +1,13 @@
-//! No acknowledged write is lost in a power cut, and no vote is forgotten.
+//! Crash-consistency tests: a power loss never loses an acknowledged write or a vote.
 //!
-//! A process is recorded at the system's boundary (`crates/testkit/src/interposer/`): every write, sync and change of a name, in order, and what the
-//! process was told is done. Each place in a recording is a crash point. What was synced by then stays; the rest is lost, cut off, blank,
-//! or there. The directory that this leaves is opened again. It must hold everything that was acknowledged, and nothing that was never
-//! written. Then the next process goes on in such a directory, or in that of a killed process, whose unsynced writes are still visible but
-//! not safe.
+//! The interposer (`crates/testkit/src/interposer/`) records a process at the system call boundary: every write, fsync
+//! and namespace operation in order, along with the acknowledgments that the process received. Every position in the
+//! recording is a crash point. Data synced by that point survives; the rest is lost, truncated, zero-filled or
+//! persisted. The resulting directory is reopened and must contain everything that was acknowledged and nothing that
+//! was never written. The next process then continues from such a directory, or from that of a killed process, whose
+//! unsynced writes are visible but not durable.
 //!
-//! `CRASH_POINTS=5000 cargo test --release --test model crash_points -- --nocapture` gives the full figure.
+//! For a full run, use `CRASH_POINTS=5000 cargo test --release --test model crash_points -- --nocapture`.
 #![expect(clippy::disallowed_methods, reason = "deadlines of tests are real time")]
 
 mod disk;
@@ -31,13 +32,13 @@ use recording::Event;
 const ROOT: &str = "CRASH_POINTS_ROOT";
 const SEED: &str = "CRASH_POINTS_SEED";
 
-/// How many crash points one recording has.
+/// Number of crash points checked per recording.
 const POINTS: usize = 120;
 
-/// How many recordings follow one another. Each goes on where the one before it ended.
+/// Number of consecutive recordings. Each starts from the state that the previous one left.
 const LIVES: usize = 3;
 
-/// How many operations a recorded process does.
+/// Number of operations that a recorded process performs.
 const OPERATIONS: usize = 120;
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -49,7 +50,7 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, parse)
 }
 
-/// These are not tests, but the processes that are recorded.
+/// This and the next two functions are not tests, but entry points for the recorded subprocesses.
 #[test]
 fn the_recorded_log() {
     let Ok(root) = std::env::var(ROOT) else { return };
@@ -68,7 +69,7 @@ fn the_recorded_secrets() {
     secrets::run(Path::new(&root));
 }
 
-/// What the directory of a recorded process must hold.
+/// The expected contents of a recorded process's directory.
 #[derive(Clone)]
 enum Known {
     Log(Possible),
@@ -93,7 +94,7 @@ impl Known {
         }
     }
 
-    /// Returns what the directory must hold after a process has also written these marks.
+    /// Returns the expected state after the process has also written `marks`.
     fn after(&self, marks: &[&String]) -> Known {
         match self {
             Known::Log(before) => {
@@ -105,7 +106,7 @@ impl Known {
         }
     }
 
-    /// Opens the directory and compares.
+    /// Opens the directory and checks it against this expected state.
     async fn check(&self, root: &Path) -> Result<(), String> {
         match self {
             Known::Log(possible) => {
@@ -117,7 +118,7 @@ impl Known {
         }
     }
 
-    /// Checks that a process can go on with the directory.
+    /// Verifies that a new process can start from the directory and make progress.
     async fn go_on(&self, root: &Path) {
         match self {
             Known::Log(_) => {
@@ -136,7 +137,7 @@ impl Known {
     }
 }
 
-/// A recorded process, with the disk that it found at its start.
+/// A recorded process and the disk state that it started from.
 struct Life {
     found: Disk,
     before: Known,
@@ -153,7 +154,7 @@ impl Life {
         Life { found, before, events }
     }
 
-    /// What the directory must hold after this many events.
+    /// Returns the expected state after the first `events` events.
     fn known(&self, events: usize) -> Known {
         let marks = self.events[..events].iter().filter_map(|event| match event {
             Event::Mark(mark) => Some(mark),
@@ -163,7 +164,7 @@ impl Life {
         self.before.after(&marks)
     }
 
-    /// The disk after this many events.
+    /// Returns the disk state after the first `events` events.
     fn disk(&self, events: usize) -> Disk {
         let mut disk = self.found.clone();
         self.events[..events].iter().for_each(|event| disk.apply(event));
@@ -171,7 +172,7 @@ impl Life {
     }
 }
 
-/// Counts of what was tried.
+/// Coverage statistics.
 #[derive(Default)]
 struct Tally {
     points: usize,
@@ -206,7 +207,7 @@ fn directory(files: &Files, known: &Known) -> (tempfile::TempDir, PathBuf) {
     (home, root)
 }
 
-/// Tries crash points of one life, spread evenly. Returns the first one that is not survived.
+/// Checks evenly spaced crash points of one run, and returns an error for the first that fails.
 fn crash(life: &Life, points: usize, rng: &mut SmallRng, tally: &mut Tally) -> Result<(), String> {
     const FATES: [Fate; 8] =
         [Fate::Lost, Fate::Cut, Fate::Blank, Fate::Lost, Fate::Cut, Fate::Blank, Fate::Hole, Fate::Kept];
@@ -242,7 +243,7 @@ fn crash(life: &Life, points: usize, rng: &mut SmallRng, tally: &mut Tally) -> R
     Ok(())
 }
 
-/// The promise: whatever a process does, and wherever the power is cut, the next one finds what was acknowledged.
+/// For any workload and any crash point, the next process recovers everything that was acknowledged.
 #[test]
 fn what_was_acknowledged_is_found_after_every_crash() {
     let wanted = number("CRASH_POINTS", 400) as usize;
@@ -273,7 +274,7 @@ fn what_was_acknowledged_is_found_after_every_crash() {
     }
 }
 
-/// The promise: a key lasts as long as what was sealed under it. That holds even during the first start, when the directories are new, too.
+/// A key is durable before anything is sealed under it, including on first start, when its directories are new too.
 #[test]
 fn no_key_is_lost_that_was_relied_on() {
     let seed = number("SEED", 1);
@@ -294,11 +295,11 @@ fn no_key_is_lost_that_was_relied_on() {
     }
 }
 
-/// A choice of syncs (by number and file name) or of events, with its name for messages.
+/// A described predicate over fsyncs (by index and file name) or over events.
 type Syncs<'a> = (&'static str, &'a dyn Fn(usize, &str) -> bool);
 type Events<'a> = (&'static str, &'a dyn Fn(&Event) -> bool);
 
-/// The checks can fail: when a sync is left out of a recording, a crash point finds it.
+/// Self-test of the checker: removing fsyncs from a recording makes some crash point fail.
 #[test]
 fn a_sync_that_is_left_out_is_found() {
     let life = Life::record(Disk::default(), Known::Log(Possible::nothing_yet()), 7);
@@ -326,13 +327,14 @@ fn a_sync_that_is_left_out_is_found() {
     }
 }
 
-/// A killed process leaves writes that its successor sees, although they were never synced. The successor must sync them before it relies
-/// on them, since it does not write them again: a vote, for example. Without those syncs a power cut takes back what the successor has
-/// found.
+/// A killed process leaves unsynced writes, such as a vote, that its successor can read. The successor does not rewrite
+/// them, so it must fsync them before relying on them. Otherwise a power loss would roll back state that it has already
+/// observed.
 #[test]
 fn what_a_killed_process_left_unsynced_is_synced_before_it_is_relied_on() {
     let first = Life::record(Disk::default(), Known::Log(Possible::nothing_yet()), 13);
-    // Finds frames with an entry. A lost commit position does no harm, the head of a file is at its beginning, and zeros are no frame.
+    // Matches frames that contain an entry. Excludes commit positions (safe to lose), the file header at offset 0, and
+    // zero padding.
     let is_log = |event: &Event| match event {
         Event::Write { name, offset, bytes } => {
             name.ends_with(".wal") && *offset > 0 && bytes.len() > 300 && !is_blank(bytes)
@@ -352,7 +354,7 @@ fn what_a_killed_process_left_unsynced_is_synced_before_it_is_relied_on() {
             has_begun |= matches!(event, Event::Mark(_));
             has_begun || !matches!(event, Event::Sync(_))
         };
-        // A later sync of the same file makes up for the one that was left out, so only the first events can show the fault.
+        // A later fsync of the same file masks the omitted one, so only the first few events can expose the bug.
         let events = second.events.iter().filter(is_kept).take(16).cloned().collect();
         let faulty = Life { events, ..second };
         let found = crash(&faulty, 400, &mut rng, &mut Tally::default());
@@ -361,13 +363,14 @@ fn what_a_killed_process_left_unsynced_is_synced_before_it_is_relied_on() {
     }
 }
 
-/// The promise: damage in the middle of the log, which no crash can cause, is refused by name, and the file stays as it is.
+/// Corruption in the middle of the log cannot result from a crash, so opening fails with an explicit error and leaves
+/// the file unmodified.
 #[test]
 fn damage_in_the_middle_of_the_log_is_refused_and_left_alone() {
     let life = Life::record(Disk::default(), Known::Log(Possible::nothing_yet()), 11);
     let known = life.known(life.events.len());
     let files = life.disk(life.events.len()).seen();
-    // The last write to each file is a frame, apart from zeros ahead of the next one. This last frame stays whole.
+    // The last nonzero write to each file is its final frame, which is left intact.
     let mut ends: std::collections::BTreeMap<&String, usize> = Default::default();
     for event in &life.events {
         if let Event::Write { name, offset, bytes } = event

@@ -1,14 +1,15 @@
-//! What a log may hold after a crash: the result of some first part of the steps, with everything that was acknowledged.
+//! Reference model of the log after a crash: the result of some prefix of the steps that includes everything
+//! acknowledged.
 
 use serde::{Deserialize, Serialize};
 
-/// An entry: term and index.
+/// An entry's term and index.
 pub type Id = (u64, u64);
 
-/// The content of a log.
+/// The logical contents of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Log {
-    /// The term of the vote.
+    /// The term of the stored vote.
     pub vote: Option<u64>,
     pub entries: Vec<Id>,
     pub purged: Option<Id>,
@@ -34,7 +35,7 @@ impl Log {
     }
 }
 
-/// The smallest step. After a crash it is done or not, never in part.
+/// A step that a crash either applies completely or not at all.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Vote(u64),
@@ -44,7 +45,7 @@ enum Step {
     Purge(Id),
 }
 
-/// What the log or the snapshots are asked to do in one call.
+/// One call to the log store or snapshot store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     Vote(u64),
@@ -52,26 +53,26 @@ pub enum Operation {
     TruncateBehind(Option<Id>),
     Commit(Id),
     Purge(Id),
-    /// A snapshot of everything up to this index.
+    /// Saves a snapshot up to this index.
     Snapshot(u64),
 }
 
-/// A line that the recorded process writes about itself.
+/// A progress marker written by the recorded process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mark {
-    /// What the process found at its start.
+    /// The state recovered at startup.
     Found { log: Log, snapshot: Option<u64> },
-    /// The process is about to do this.
+    /// The operation is about to start.
     Begin { number: usize, operation: Operation },
-    /// The process was told that the operation is done.
+    /// The operation was acknowledged.
     Done { number: usize },
 }
 
-/// Everything that may be found at some point of a recording.
+/// The states that recovery may produce at a given point in a recording.
 #[derive(Clone, Debug)]
 pub struct Possible {
     pub logs: Vec<Log>,
-    /// The least and the greatest index that the snapshot may cover.
+    /// Inclusive bounds on the snapshot's last index.
     pub snapshots: (Option<u64>, Option<u64>),
 }
 
@@ -80,7 +81,7 @@ impl Possible {
         Possible { logs: vec![Log::default()], snapshots: (None, None) }
     }
 
-    /// Returns what may be found after these marks of a process that found one of the possibilities in `before`.
+    /// Returns the states allowed after `marks`, for a process that started from one of the states in `before`.
     pub fn after(before: &Possible, marks: &[Mark]) -> Possible {
         let Some(Mark::Found { log, snapshot }) = marks.first() else { return before.clone() };
         let mut steps = Vec::new();
@@ -105,7 +106,7 @@ impl Possible {
                 }
                 Mark::Done { number } => match saved[*number] {
                     Some(index) => least = Some(index),
-                    // The log is one sequence: when an operation is durable, so are all before it.
+                    // The log is sequential: if an operation is durable, so are all earlier ones.
                     None => certain = certain.max(ends[*number]),
                 },
                 Mark::Found { .. } => panic!("found twice"),
@@ -121,7 +122,7 @@ impl Possible {
         Possible { logs, snapshots: (least, greatest) }
     }
 
-    /// Checks that what was found is one of the possibilities.
+    /// Checks that the recovered log and snapshot are among the allowed states.
     pub fn check(&self, log: &Log, snapshot: Option<u64>) -> Result<(), String> {
         let (least, greatest) = self.snapshots;
         if snapshot < least || snapshot > greatest {

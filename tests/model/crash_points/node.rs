@@ -1,4 +1,4 @@
-//! The second recorded process: a whole Raft node, which leads a cluster of one, writes, makes snapshots and purges its log.
+//! Crash workload for a full Raft node: leads a single-node cluster, writes keys, takes snapshots and purges its log.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,10 +18,10 @@ use testkit::single_raft;
 
 use super::script::{Marks, SEGMENT_BYTES, member};
 
-/// The directories that must exist beforehand.
+/// Directories that must exist before the workload starts.
 pub const DIRECTORIES: [&str; 2] = ["raft/log", "raft/snapshot"];
 
-/// Starts the node and waits until it leads.
+/// Starts the node and waits until it is leader.
 pub async fn lead(root: &Path) -> RaftNode {
     let mut settings = RaftSettings::new(member(), root.join("raft"));
     settings.snapshot_after = 40;
@@ -35,8 +35,8 @@ fn value(key: &str) -> Bytes {
     Bytes::from(key.as_bytes().repeat(bytes / key.len()))
 }
 
-/// Writes keys from several tasks at once. Marks which writes were begun, and which were acknowledged. `seed` keeps the keys of different
-/// lives apart.
+/// Writes keys from several concurrent tasks, marking when each write starts and when it is acknowledged. `seed` keeps
+/// the keys of different runs distinct.
 pub async fn run(root: &Path, seed: u64, operations: usize) {
     let raft = lead(root).await;
     let marks = Marks::new(root);
@@ -56,8 +56,8 @@ pub async fn run(root: &Path, seed: u64, operations: usize) {
     raft.shutdown().await;
 }
 
-/// Checks the directory against the marks of all lives so far: every acknowledged key has its value, no key is there that was never
-/// written, and no vote is forgotten.
+/// Checks the directory against the marks of all runs so far: every acknowledged key has its value, every stored key
+/// was actually written, and no vote is lost.
 pub async fn check(root: &Path, marks: &[String]) -> Result<(), String> {
     let text = |error: std::io::Error| error.to_string();
     let raft = root.join("raft");

@@ -1,4 +1,4 @@
-//! A recording of what a process did to its files, made by the library in `crates/testkit/src/interposer/`.
+//! Records a process's file system operations, using the interposer library in `crates/testkit/src/interposer/`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 use testkit::interposer;
 use testkit::wait::full_name;
 
-/// The file into which the recorded process writes what it is about to do, and what it was told.
+/// The file to which the recorded process writes its progress marks.
 pub const MARKS: &str = "marks";
 
-/// What the process did next. All names are relative to the recorded root.
+/// A recorded operation. Paths are relative to the recording root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Create(String),
@@ -26,11 +26,11 @@ pub enum Event {
     Sync(String),
     Rename(String, String),
     Remove(String),
-    /// A line that the process wrote about itself.
+    /// A progress mark written by the process.
     Mark(String),
 }
 
-/// Runs a test of this program as a process of its own and records what it does below `root`.
+/// Runs `test` from this test binary in a subprocess and records its file operations under `root`.
 pub fn record(test: &str, root: &Path, environment: &[(&str, String)]) -> Vec<Event> {
     let to = root.with_extension("recording");
     let output = Command::new(std::env::current_exe().unwrap())

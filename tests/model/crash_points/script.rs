@@ -1,4 +1,4 @@
-//! The first recorded process. It does, at random, everything that Raft may ask of the log and the snapshots.
+//! Crash workload for the log and snapshot stores: a random sequence of all the operations that Raft can issue.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -21,17 +21,17 @@ use rand::{RngExt, SeedableRng};
 use super::model::{Id, Log, Mark, Operation};
 use super::recording::MARKS;
 
-/// Segments are small, so that a short run fills many.
+/// Small, so that a short run fills many segments.
 pub const SEGMENT_BYTES: usize = 16 << 10;
 
-/// The directories that must exist beforehand.
+/// Directories that must exist before the workload starts.
 pub const DIRECTORIES: [&str; 2] = ["log", "snapshot"];
 
 fn log_id((term, index): Id) -> LogId {
     LogId::new_term_index(term, index)
 }
 
-/// Returns the payload of an entry. Each entry has its own: some are small, some empty, and some larger than a segment of the log.
+/// Returns a deterministic payload for an entry. Sizes range from empty to larger than a log segment.
 fn payload((term, index): Id) -> Payload {
     if index % 11 == 0 {
         return EntryPayload::Blank;
@@ -55,7 +55,7 @@ fn state(index: u64) -> Vec<u8> {
     vec![index as u8; (index % 50 * 200) as usize]
 }
 
-/// Opens the log and the snapshots below `root`. Returns them with what they hold.
+/// Opens the log and snapshot stores under `root`, and returns them with their recovered contents.
 pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshots, Log, Option<u64>), String> {
     let mut store =
         LogStore::open(&root.join("log"), &root.join("begun"), SEGMENT_BYTES).map_err(|error| error.to_string())?;
@@ -96,7 +96,7 @@ async fn read(store: &mut LogStore) -> Result<Log, String> {
     Ok(log)
 }
 
-/// Writes marks. The recording has them in order with the other events.
+/// Writes progress marks, which the recording orders with the other events.
 #[derive(Clone)]
 pub struct Marks(Arc<Mutex<std::fs::File>>);
 
@@ -126,7 +126,7 @@ struct Script {
     begun: usize,
 }
 
-/// Does this many random operations, starting with what the disk holds.
+/// Recovers the state on disk and performs `operations` random operations.
 pub async fn run(root: &Path, seed: u64, operations: usize) {
     let (store, snapshots, log, snapshot) = open(root).await.unwrap();
     let marks = Marks::new(root);
@@ -156,7 +156,7 @@ impl Script {
             0..10 => {
                 self.term += 1;
                 let number = self.begin(Operation::Vote(self.term));
-                // What follows another member is written in another way.
+                // A vote for another member takes a different write path.
                 let leader = if self.rng.random() { member() } else { other() };
                 self.store.save_vote(&Vote::new(self.term, leader)).await.unwrap();
                 self.log.vote = Some(self.term);
@@ -164,7 +164,7 @@ impl Script {
             }
             10..60 => self.append().await,
             60..75 => {
-                // Anything behind the committed entry, up to the last one.
+                // Commit any entry after the current commit position.
                 let from = self.log.entries.iter().position(|id| Some(*id) > committed);
                 if let Some(from) = from {
                     let id = self.log.entries[self.rng.random_range(from..self.log.entries.len())];
@@ -199,9 +199,9 @@ impl Script {
                 }
             }
             _ => {
-                // A snapshot from the leader replaces the whole log.
+                // Install a snapshot from the leader, which replaces the whole log.
                 let Some((_, index)) = last else { return };
-                // A crash may have kept the last snapshot, and lost the purge that followed it.
+                // A crash may have persisted the last snapshot but lost the purge that followed it.
                 let upto = (self.term, index.max(self.snapshot.unwrap_or(0)) + self.rng.random_range(1..50));
                 self.save(upto.1);
                 self.purge(upto).await;
@@ -209,7 +209,7 @@ impl Script {
         }
     }
 
-    /// Makes several appends. None waits for the one before it.
+    /// Issues several appends concurrently.
     async fn append(&mut self) {
         let mut appends = Vec::new();
         for _ in 0..self.rng.random_range(1..=3) {
@@ -242,7 +242,7 @@ impl Script {
     }
 }
 
-/// The member that writes the log.
+/// Returns the member that owns the log.
 pub fn member() -> MemberId {
     MemberId { node: NodeId(1), incarnation: Incarnation(7) }
 }

@@ -1,5 +1,5 @@
-//! The third recorded process. It is the first start of a machine, which makes all secrets and their directories, and a user who gets and
-//! changes keys.
+//! Crash workload for key storage: a node's first start, which creates the secrets and their directories, followed by
+//! key rotations and a user's registration.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -14,7 +14,7 @@ use image_cloud_client::keystore::{Identity, KeyStore};
 
 use super::script::Marks;
 
-/// The directories that exist beforehand: neither the data directory nor that of the user's keys.
+/// Directories that exist before the workload starts. The data directory and the user's key directory do not.
 pub const DIRECTORIES: [&str; 1] = ["home"];
 
 const SECRETS: &str = "home/data/cluster";
@@ -26,12 +26,12 @@ fn nobody_asks(name: &str) -> Result<Passphrase, SecretsError> {
     panic!("asked for the passphrase of {name}")
 }
 
-/// Makes the secrets, as a node does at its start.
+/// Creates the secrets, as a node does at startup.
 pub fn start(root: &Path) -> Result<(), SecretsError> {
     secrets::of_one_machine(&root.join(SECRETS), NodeId(1)).map(drop)
 }
 
-/// Marks each key as soon as others may rely on it: whatever is sealed under the cluster's key, or to the user's, would be lost with it.
+/// Marks each key as soon as it could be used. From then on, losing the key would lose any data sealed with it.
 pub fn run(root: &Path) {
     let marks = Marks::new(root);
     start(root).unwrap();
@@ -50,7 +50,7 @@ pub fn run(root: &Path) {
     }
 }
 
-/// Checks that every key of the cluster is there, and the last key of the user.
+/// Checks that every marked cluster key and the user's latest key survived.
 pub fn check(root: &Path, marks: &[String]) -> Result<(), String> {
     close_to_others(&root.join("home"));
     let of = |word: &str| marks.iter().filter_map(|mark| mark.strip_prefix(word)).collect::<Vec<_>>();
@@ -78,7 +78,7 @@ pub fn check(root: &Path, marks: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// Sets the modes of all files: the recording does not have them.
+/// Recursively sets owner-only permissions, since the recording does not capture file modes.
 fn close_to_others(path: &Path) {
     let is_directory = path.is_dir();
     fs::set_permissions(path, Permissions::from_mode(if is_directory { 0o700 } else { 0o600 })).unwrap();

@@ -1,4 +1,5 @@
-//! A value with its hash. Worlds share the values that a step does not change, and each is hashed only once.
+//! A shared value with a cached hash. Model states share the values that a step leaves unchanged, so each is hashed
+//! only once.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ impl<T> Hash for Hashed<T> {
     }
 }
 
-/// Orders by hash first. Any order will do, as long as equal values compare equal.
+/// Compares hashes first. The order is arbitrary, but consistent with equality.
 impl<T: Ord> Ord for Hashed<T> {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.0.cmp(&other.0)

@@ -1,4 +1,5 @@
-//! Checks the promises of the election at every input and effect. It relies on what really happened, not on what the cores remember.
+//! Checks the election's safety invariants on every input and effect, using an independent history instead of the
+//! cores' own state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,18 +80,18 @@ pub struct History {
     broken: u16,
     seen: u8,
     rounds: BTreeMap<RoundId, Round>,
-    /// The latest term of which each node has heard.
+    /// The highest term that each node has observed.
     known: [u64; NODES],
-    /// The term in which each node last asked Raft.
+    /// The term in which each node last requested a campaign.
     asked: [Option<Term>; NODES],
-    /// The vacancy and the time of each node's last campaign.
+    /// The vacancy and time of each node's last campaign.
     campaigned: [Option<(Option<Leadership>, u8)>; NODES],
-    /// The nominee of each caller's last round, if it was behind.
+    /// The nominee of each caller's last round, if that nominee's log was behind.
     behind: [Option<usize>; NODES],
     refused: [bool; NODES],
 }
 
-/// What really happened in one round.
+/// The ground truth of one election round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Round {
     vacancy: Option<Leadership>,
@@ -102,7 +103,7 @@ struct Round {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Frozen {
     load: u32,
-    /// When the node was first asked for its load; `None` if it has crashed since.
+    /// When the node's load was first queried, or `None` if the node has crashed since.
     since: Option<u8>,
 }
 
@@ -129,7 +130,7 @@ impl History {
         }
     }
 
-    /// Forgets what a crashed node knew. What happened in its rounds stays.
+    /// Clears a crashed node's volatile state. The records of its rounds are kept.
     pub fn forget(&mut self, who: usize) {
         self.asked[who] = None;
         self.campaigned[who] = None;
@@ -139,8 +140,8 @@ impl History {
         self.rounds.values_mut().filter_map(|round| round.frozen.get_mut(&who)).for_each(|frozen| frozen.since = None);
     }
 
-    /// Returns the load that a node must report when it is asked about a vacancy now. For the length of a round it is the same for all who
-    /// ask.
+    /// Returns the load that a node must report for `vacancy`. It stays the same for all callers for the duration of a
+    /// round.
     fn freeze(&self, who: usize, vacancy: Option<Leadership>, clock: u8, load: u32) -> Frozen {
         let of_vacancy = self.rounds.values().filter(|round| round.vacancy == vacancy);
         let mut before = of_vacancy.filter_map(|round| round.frozen.get(&who));
@@ -148,7 +149,8 @@ impl History {
         known.copied().unwrap_or(Frozen { load, since: Some(clock) })
     }
 
-    /// Records an input before the core takes it: a question freezes the load, and a finding counts in its round.
+    /// Records an input before the core processes it: a load query freezes the load, and a probe verdict counts toward
+    /// its round.
     pub fn see_input(&mut self, who: usize, input: &Input, raft: &Raft, clock: u8, loads: &[u32; NODES]) {
         match input {
             Input::Received { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
@@ -170,7 +172,7 @@ impl History {
         }
     }
 
-    /// Whether the input is news of an older term than the node has heard of, or than it last campaigned in.
+    /// Returns whether the input is from a term older than the node's highest observed term or its last campaign.
     pub fn is_late(&self, who: usize, input: &Input) -> bool {
         match input {
             Input::Raft(view) => view.term.0 < self.known[who],
@@ -179,7 +181,7 @@ impl History {
         }
     }
 
-    /// Records the latest term that a node has been told of, by its own Raft or by that term's leader.
+    /// Records the highest term that a node has observed, from its own Raft or from that term's leader.
     pub fn hear(&mut self, who: usize, input: &Input) {
         let term = match input {
             Input::Raft(view) => view.term,
@@ -273,18 +275,18 @@ impl History {
     }
 }
 
-/// Whether the vacancy is this node's own leadership, which has ended.
+/// Returns whether the vacancy refers to this node's own, already ended, leadership.
 fn leads_no_more(who: usize, vacancy: Option<Leadership>, raft: &Raft) -> bool {
     vacancy.is_some_and(|vacancy| vacancy.node == node(who)) && !raft.leads(who)
 }
 
-/// Returns the nodes that a round may nominate, in order: those that are electable by its standings, sorted by the loads that were really
-/// frozen.
+/// Returns the nodes that a round may nominate: those electable according to its standings, sorted by their actual
+/// frozen loads.
 fn candidates(standings: &[Standing], round: &Round) -> Vec<usize> {
     let is_electable =
         |standing: &&Standing| standings.iter().filter(|other| other.last_log <= standing.last_log).count() > NODES / 2;
     let still_leads = |standing: &&Standing| {
-        // A coordinator that reports its Raft as silent is stuck in a hand-over, and cannot campaign.
+        // A coordinator that reports its Raft as unresponsive is stuck in a leadership transfer and cannot campaign.
         matches!(standing.finding, Finding::Alive | Finding::RaftSilent)
             && round.vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node)
     };

@@ -1,8 +1,8 @@
-//! Model check of the election core: three real cores above an abstract Raft (rules E0 to E8 of `core::election`, with E4's hand-over). A
-//! search counts only if it is complete.
+//! Model check of the election core: three real cores on top of an abstract Raft. Covers rules E0 to E8 of
+//! `core::election`, including leadership transfer (E4). A search passes only if it is exhaustive.
 //!
-//! `cargo test` runs the smaller scenarios in a short form, and `MODEL=medium` adds the slower ones.
-//! `MODEL=full cargo test --release --test model election_model` runs all of them in full.
+//! `cargo test` runs reduced versions of the smaller scenarios, and `MODEL=medium` adds the slower ones. `MODEL=full
+//! cargo test --release --test model election_model` runs all of them at full size.
 
 mod hashed;
 mod history;
@@ -17,7 +17,7 @@ use stateright::{Checker, HasDiscoveries, Model};
 use history::{Promise, Sight};
 use world::{Coordinator, Scenario, Views};
 
-/// No search may take longer. `is_done` is true after a timeout, too, so the test compares the time.
+/// Time limit per search. `is_done` is also true after a timeout, so the test checks the elapsed time instead.
 const CAP: Duration = Duration::from_secs(1800);
 
 /// Scenarios that plain `cargo test` skips.
@@ -27,7 +27,8 @@ const SLOW_SCENARIOS: [&str; 3] = [
     "nobody confirms the coordinator's entries",
 ];
 
-/// The coordinator, node 1, is dead; nodes 2 and 3 have this many steps of time, and Raft may decide two campaigns.
+/// A scenario in which the coordinator (node 1) is dead, nodes 2 and 3 have the given numbers of clock steps, and Raft
+/// may resolve two campaigns.
 fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> Scenario {
     Scenario {
         name,
@@ -49,7 +50,7 @@ fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> Scenario {
     }
 }
 
-/// The coordinator, node 1, lives and has a much higher load than the others.
+/// A scenario in which the coordinator (node 1) is alive and much more loaded than the others.
 fn much_more_loaded(name: &'static str) -> Scenario {
     Scenario {
         loads: [300, 10, 20],
@@ -63,8 +64,8 @@ fn much_more_loaded(name: &'static str) -> Scenario {
 
 const ALL_SIGHTS: &[Sight] = &[Sight::Confirmed, Sight::RefusedThenConfirmed, Sight::LeastLoadedLed];
 
-/// The searches of every test run. They take only seconds, even without optimisation: each node has one step of time, and there is one
-/// campaign. There are log entries only where the lead is handed over to a node that has to catch up.
+/// Reduced scenarios for every test run, which take seconds even in debug builds. Each node gets one clock step and
+/// there is one campaign. Appends occur only where a transfer target has to catch up.
 fn short_scenarios() -> Vec<Scenario> {
     const TOO_LARGE: [&str; 4] = [
         "a load changes",
@@ -76,7 +77,7 @@ fn short_scenarios() -> Vec<Scenario> {
         steps: scenario.steps.map(|steps| steps.min(1)),
         campaigns: 1,
         appends: scenario.appends.min(scenario.hand_overs),
-        // A refused node asks again only after its back-off, which takes more steps.
+        // A rejected node retries only after its backoff, which needs more steps.
         sights: if scenario.sights == ALL_SIGHTS {
             &[Sight::Confirmed, Sight::LeastLoadedLed]
         } else {
@@ -87,7 +88,7 @@ fn short_scenarios() -> Vec<Scenario> {
     scenarios().into_iter().filter(|scenario| !TOO_LARGE.contains(&scenario.name)).map(short).collect()
 }
 
-/// The full searches.
+/// The scenarios at full size.
 fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario { loads: [0, 0, 0], sights: ALL_SIGHTS, ..coordinator_dead("equal loads", [2, 1]) },
@@ -148,7 +149,7 @@ fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Searches that take minutes.
+/// Scenarios that take minutes to check.
 fn large_scenarios() -> Vec<Scenario> {
     vec![
         Scenario { sights: ALL_SIGHTS, ..coordinator_dead("more time", [3, 3]) },
@@ -171,7 +172,7 @@ fn large_scenarios() -> Vec<Scenario> {
 fn check(scenario: Scenario) -> usize {
     let name = scenario.name;
     let started = Instant::now();
-    // Depth first: breadth first would keep millions of waiting worlds, some gigabytes of them, and find the same.
+    // Use DFS: BFS finds the same states but queues millions of them, using gigabytes of memory.
     let checker = scenario.checker().threads(2).timeout(CAP).spawn_dfs().join();
     let (elapsed, states) = (started.elapsed(), checker.unique_state_count());
     println!("{name}: {states} states, depth {}, {:.1} s", checker.max_depth(), elapsed.as_secs_f64());
@@ -180,7 +181,7 @@ fn check(scenario: Scenario) -> usize {
     states
 }
 
-/// Every promise holds in every state, every sight is seen, every search is complete.
+/// Every invariant holds in every state, every coverage goal is reached, and every search is exhaustive.
 #[test]
 fn the_election_keeps_its_promises() {
     let only = std::env::var("SCENARIO").ok();
@@ -195,7 +196,7 @@ fn the_election_keeps_its_promises() {
     assert!(only.is_some() || largest >= Some(enough), "the largest search had {largest:?} states");
 }
 
-/// Each rule of the core, if broken on purpose, breaks the promise that it serves.
+/// Mutation test: disabling a rule of the core violates the invariant that it protects.
 #[test]
 fn every_broken_rule_is_noticed() {
     let dead = |rule| Scenario { broken: Some(rule), sights: &[], ..coordinator_dead("mutant", [2, 2]) };

@@ -1,5 +1,5 @@
-//! An abstract Raft, as far as the election depends on it: one leader per term, elected by a majority of durable votes, never with a
-//! shorter log. The checker decides when it is slow or refuses.
+//! An abstract Raft with only the properties that the election relies on: one leader per term, elected by a majority of
+//! durable votes, none from a voter with a longer log. The checker controls delays and rejections.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use image_cloud_core::election::RaftView;
 
 use super::world::{NODES, member, members, node};
 
-/// What each node's disk holds, and the leader of each term.
+/// Each node's durable state, and the leader of each term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Raft {
     pub disks: [Disk; NODES],
     pub leaders: BTreeMap<u64, usize>,
 }
 
-/// A node's durable state, and the leader that it follows in its term.
+/// A node's durable state, and the leader that it follows in its current term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Disk {
     pub term: u64,
@@ -25,7 +25,6 @@ pub struct Disk {
     pub log: LogPosition,
 }
 
-/// How a campaign ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     Won,
@@ -33,7 +32,7 @@ pub enum Outcome {
 }
 
 impl Raft {
-    /// Node 0 leads term 1, and the logs have these lengths.
+    /// Creates a state in which node 0 leads term 1 and the logs have the given lengths.
     pub fn led_by_the_first(lengths: [u64; NODES]) -> Self {
         let disk =
             |length| Disk { term: 1, voted_for: Some(0), follows: Some(0), log: LogPosition { term: Term(1), length } };
@@ -51,8 +50,8 @@ impl Raft {
         }
     }
 
-    /// Like [`Raft::view`], with what a leader knows of the other logs. Only searches with hand-overs use it, because it makes many more
-    /// states.
+    /// Like [`Raft::view`], but includes the leader's match indexes. Used only in scenarios with leadership transfers,
+    /// because it greatly enlarges the state space.
     pub fn view_with_logs(&self, of: usize) -> RaftView {
         let mut view = self.view(of);
         if self.leads(of) {
@@ -64,7 +63,7 @@ impl Raft {
         view
     }
 
-    /// Whether this node's log is sure to hold all committed entries: it holds everything that a majority holds.
+    /// Returns whether the node is guaranteed to have all committed entries, i.e. every entry that is on a majority.
     pub fn has_all_committed(&self, who: usize) -> bool {
         self.could_win(who)
     }
@@ -73,7 +72,7 @@ impl Raft {
         self.disks[who].follows == Some(who)
     }
 
-    /// Whether this node's log is at least as long as those of a majority. This looks at the real disks.
+    /// Returns whether the node's log is at least as up to date as a majority's, based on the actual logs.
     pub fn could_win(&self, who: usize) -> bool {
         let covered = self.disks.iter().filter(|disk| disk.log <= self.disks[who].log).count();
         covered > NODES / 2
@@ -83,7 +82,8 @@ impl Raft {
         self.disks[who].follows = None;
     }
 
-    /// `candidate` asks the voters in `reached` for their votes. The voters in `leases` still hear their leader, and grant no pre-vote.
+    /// Requests votes for `candidate` from the voters in `reached`. Voters in `leases` are still in contact with their
+    /// leader and reject pre-votes.
     pub fn campaign(&mut self, candidate: usize, how: Campaign, reached: &[usize], leases: &[usize]) -> Outcome {
         let log = self.disks[candidate].log;
         let majority = NODES / 2 + 1;
@@ -121,7 +121,8 @@ impl Raft {
         Outcome::Won
     }
 
-    /// The leader appends its log to a follower, or learns from it that a later term has begun. Returns the node whose view has changed.
+    /// Replicates the leader's log to a follower, or makes the leader step down if the follower has a higher term.
+    /// Returns the node whose view changed.
     pub fn append(&mut self, leader: usize, to: usize) -> Option<usize> {
         let (from, follower) = (self.disks[leader].clone(), self.disks[to].clone());
         if follower.term > from.term {
@@ -134,7 +135,7 @@ impl Raft {
     }
 }
 
-/// Returns the leader of a term by its node id. The model itself numbers nodes from 0.
+/// Returns the leader of a term as a node ID. The model itself indexes nodes from 0.
 pub fn leader_of(raft: &Raft, term: Term) -> Option<NodeId> {
     raft.leaders.get(&term.0).copied().map(node)
 }

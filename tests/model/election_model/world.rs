@@ -1,4 +1,5 @@
-//! Three real election cores above the abstract Raft, a network that delays and reorders messages, and the actions of the checker.
+//! The model's state and actions: three real election cores on top of the abstract Raft, and a network that delays and
+//! reorders messages.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,22 +17,22 @@ use super::raft::{Outcome, Raft};
 
 pub const NODES: usize = 3;
 
-/// The time by which one step advances a node's clock.
+/// Amount by which one step advances a node's clock.
 const STEP_MS: u64 = 10;
 
-/// How long a round may wait for answers, in steps.
+/// Round timeout, in steps.
 pub const ROUND_STEPS: u8 = 1;
 
-/// The back-off, in steps. It is longer than one step, so that the checks notice a node that ignores it.
+/// Campaign backoff, in steps. Longer than one step, so that ignoring it is detectable.
 pub const BACK_OFF_STEPS: u8 = 2;
 
-/// What the checker may do, and how often.
+/// The initial state of a search, and a budget for each kind of action.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub name: &'static str,
     pub loads: [u32; NODES],
     pub logs: [u64; NODES],
-    /// The state of the coordinator, node 1, at the start.
+    /// Initial state of the coordinator (node 1).
     pub coordinator: Coordinator,
     pub steps: [u8; NODES],
     pub crashes: u8,
@@ -41,11 +42,11 @@ pub struct Scenario {
     pub false_suspicions: u8,
     pub campaigns: u8,
     pub appends: u8,
-    /// How many hand-overs Raft may try. With 0, no load takes the lead from a live coordinator.
+    /// Maximum number of leadership transfer attempts. 0 disables load-based transfers.
     pub hand_overs: u8,
     pub views: Views,
     pub broken: Option<Rule>,
-    /// What must happen in some state, so that the promises are not kept by doing nothing.
+    /// Goals that some state must reach, so that the invariants do not hold vacuously.
     pub sights: &'static [Sight],
 }
 
@@ -53,13 +54,13 @@ pub struct Scenario {
 pub enum Coordinator {
     Alive,
     Dead,
-    /// It lives and its messages arrive, but it receives none.
+    /// Running and able to send, but unable to receive.
     Deaf,
-    /// It lives and receives all messages, but no node confirms its last entry.
+    /// Running and reachable, but no node acknowledges its last entry.
     Unconfirmed,
 }
 
-/// When a node learns what its Raft did.
+/// How Raft state changes are delivered to the election core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Views {
     AtOnce,
@@ -85,14 +86,14 @@ impl Envelope {
     }
 }
 
-/// A campaign that Raft was asked for, and has not done yet.
+/// A campaign that has been requested but not yet run by Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Asked {
     how: Campaign,
     term: Term,
 }
 
-/// How often the checker may still take each action.
+/// Remaining budget for each kind of action.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Budget {
     steps: [u8; NODES],
@@ -114,14 +115,14 @@ pub struct World {
     pub loads: [u32; NODES],
     pub raft: Raft,
     asked: [Option<Asked>; NODES],
-    /// The hand-over that each node's Raft was asked for and has not tried yet: the target and the term.
+    /// The target and term of each node's requested but not yet attempted leadership transfer.
     giving: [Option<(usize, Term)>; NODES],
     network: BTreeSet<Hashed<Envelope>>,
-    /// (observer, node): the observer does not hear the node, although it lives.
+    /// `(observer, node)` pairs where the node is running but the observer receives no heartbeats from it.
     cut: BTreeSet<(usize, usize)>,
-    /// Whether messages over a cut are lost, too.
+    /// Whether cut network links also drop election messages.
     loses: bool,
-    /// Whether each node sends nothing that would show that it leads.
+    /// Whether each node has suspended the messages that assert its leadership.
     silent: [bool; NODES],
     budget: Budget,
     pub history: History,
@@ -131,7 +132,7 @@ pub struct World {
 pub enum Action {
     Step(usize),
     Deliver(Hashed<Envelope>),
-    /// The message arrives, and the network keeps a copy of it.
+    /// Delivers the message and keeps a duplicate in the network.
     DeliverTwice(Hashed<Envelope>),
     Suspect {
         observer: usize,
@@ -149,12 +150,12 @@ pub enum Action {
         leader: usize,
         to: usize,
     },
-    /// Raft tries the hand-over. The target campaigns and reaches these nodes, or turns out not to be ready.
+    /// Raft attempts the transfer. The target either is not ready, or campaigns and reaches the given nodes.
     RaftHandsOver {
         leader: usize,
         reached: Vec<usize>,
     },
-    /// The transfer gets lost.
+    /// The transfer message is lost.
     HandOverGetsLost(usize),
     Crash(usize),
     Restart(usize),
@@ -206,7 +207,7 @@ impl Scenario {
             quick_retry: steps(1),
             quick_retries: 1,
             dead_man: Duration::from_secs(3600),
-            // A winner keeps the lead: the last step of an election has its own tests.
+            // Let the winner keep leadership. The final step of an election is tested separately.
             catch_up: Duration::ZERO,
             hand_over: steps(1),
             hand_over_hold: Duration::ZERO,
@@ -228,7 +229,7 @@ impl World {
         self.cores[who] = Some(Hashed::new(core));
         self.give(who, self.own_input(who));
         for other in (0..NODES).filter(|other| *other != who) {
-            // Loads and logs matter only for hand-overs.
+            // Loads and logs matter only for leadership transfers.
             let heartbeat = if scenario.hand_overs > 0 { self.heartbeat_of(other) } else { heartbeat(other) };
             self.give(who, Input::Heartbeat(heartbeat));
         }
@@ -263,7 +264,7 @@ impl World {
         self.is_alive(to) && !(self.loses && self.cut.contains(&(to, from)))
     }
 
-    /// Gives an input to one core, and performs its effects. Checks the promises on the way.
+    /// Feeds an input to one core and applies its effects, checking the invariants along the way.
     fn give(&mut self, who: usize, input: Input) {
         let Some(before) = self.cores[who].clone() else { return };
         let now = self.now(who);
@@ -307,7 +308,7 @@ impl World {
         }
     }
 
-    /// Tells a node that its Raft has changed.
+    /// Notifies a core that its Raft state has changed.
     fn show_raft(&mut self, scenario: &Scenario, who: usize) {
         if !self.is_alive(who) {
             return;
@@ -336,8 +337,8 @@ impl World {
         }
     }
 
-    /// Hands over as the adapter and the Raft library do. Nothing begins with a target that is dead or in another term. A target that lacks
-    /// entries loses its campaign.
+    /// Transfers leadership as the adapter and the Raft library do. The transfer is rejected if the target is dead or
+    /// in another term. A target that is missing entries loses its campaign.
     fn hand_over(&mut self, scenario: &Scenario, leader: usize, reached: &[usize]) {
         let Some((to, term)) = self.giving[leader].take() else { return };
         let is_ready = self.is_alive(to) && self.raft.disks[to].term == self.raft.disks[leader].term;
@@ -386,13 +387,14 @@ impl World {
     }
 }
 
-/// Returns every subset of these nodes.
+/// Returns every subset of `nodes`.
 fn subsets(nodes: &[usize]) -> impl Iterator<Item = Vec<usize>> {
     let chosen = move |mask: u32| nodes.iter().enumerate().filter(move |(bit, _)| mask >> bit & 1 == 1);
     (0..1_u32 << nodes.len()).map(move |mask| chosen(mask).map(|(_, who)| *who).collect())
 }
 
-/// Removes the figures from an announcement. They decide nothing, and without them equal situations are equal states.
+/// Strips the metrics from an announcement. They do not affect behavior, and would make equivalent states compare
+/// unequal.
 fn without_figures(message: ElectionMessage) -> ElectionMessage {
     match message {
         ElectionMessage::Coordinator { leadership, mut result } => {

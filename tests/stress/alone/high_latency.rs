@@ -1,4 +1,4 @@
-//! Nodes in different cities, with the default settings: every packet between them takes up to 100 ms.
+//! High-latency tests with default settings: packets between nodes are delayed by up to 100 ms.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use image_cloud_client::Cluster;
 use testkit::namespaces::{Machines, NODES};
 use testkit::{wait_for, write};
 
-/// The delay of each packet: between continents, and within a country. With the shorter one, large values take less of the test's time.
+/// One-way delays between continents and within a country. The shorter one keeps tests with large values fast.
 const FAR: Duration = Duration::from_millis(100);
 const NEAR: Duration = Duration::from_millis(20);
 
-/// How long the cluster may need to replace a killed leader, as a multiple of one write. A write takes a round trip and the computer's own
-/// time, so this is 2 s, and more on a busy computer.
+/// Maximum failover time, as a multiple of write latency. A write takes one round trip plus processing time, so this is
+/// 2 s, or more on a loaded machine.
 const MISSED_WRITES: f64 = 10.0;
 
-/// Repeats a write until it is done. Returns how many seconds it took.
+/// Retries a write until it succeeds, and returns the elapsed seconds.
 async fn timed_write(users: &Cluster, number: u128, value: String) -> f64 {
     let (key, value) = (format!("k{number}"), Some(value));
     let operations = vec![BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }];
@@ -37,8 +37,8 @@ fn start(delay: Duration) -> Machines {
     Machines::start(delay, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "")
 }
 
-/// The cluster begins and takes writes. It takes a node back whose connections were lost, and replaces a killed leader within the time of
-/// ten writes.
+/// The cluster starts and accepts writes, reconnects a partitioned node, and replaces a killed leader within ten times
+/// the write latency.
 #[test]
 fn a_cluster_far_apart_begins_heals_and_replaces_its_leader() {
     testkit::namespaces::test_alone(
@@ -83,7 +83,7 @@ fn a_cluster_far_apart_begins_heals_and_replaces_its_leader() {
     );
 }
 
-/// A follower gets everything that it missed without a change of the leader, however many bytes that is.
+/// A follower catches up on a backlog of any size without a leader change.
 #[test]
 fn a_follower_that_missed_large_values_is_back_without_an_election() {
     testkit::namespaces::test_alone(
@@ -110,7 +110,7 @@ fn a_follower_that_missed_large_values_is_back_without_an_election() {
     );
 }
 
-/// The leader's heartbeats arrive, but not its entries. So it looks healthy to all nodes, although nothing can be written.
+/// The leader's heartbeats arrive but its entries do not, so it appears healthy although no write can commit.
 #[test]
 fn a_leader_whose_large_packets_are_lost_is_replaced() {
     testkit::namespaces::test_alone(module_path!(), "a_leader_whose_large_packets_are_lost_is_replaced", async || {

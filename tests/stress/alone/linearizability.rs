@@ -1,9 +1,8 @@
-//! Long histories under the nemesis, on three and five nodes.
+//! Checks long histories for linearizability under the nemesis, on three and five nodes.
 
 use image_cloud_base::time;
 
-/// The answers of a cluster whose nodes are killed, paused and partitioned are those of a single store, in an order that respects time.
-/// Afterwards all replicas are equal.
+/// Histories stay linearizable while nodes are killed, paused and partitioned, and all replicas converge afterward.
 #[tokio::test(flavor = "multi_thread")]
 async fn histories_under_a_nemesis_are_linearizable() {
     // On an overloaded machine so many calls time out that the checker cannot decide the history.

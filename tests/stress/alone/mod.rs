@@ -1,4 +1,5 @@
-//! Tests that need the machine to themselves. They sort first, so no other test has to finish before they start.
+//! Tests that need exclusive use of the machine. They sort first, so they do not have to wait for other tests to
+//! finish.
 
 mod high_latency;
 mod linearizability;

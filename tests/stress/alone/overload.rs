@@ -1,4 +1,4 @@
-//! A node that receives 200 MiB of writes at once sheds the excess.
+//! Load shedding test: a node that receives a 200 MiB burst of writes rejects the excess.
 
 use std::time::Duration;
 
@@ -6,14 +6,15 @@ use image_cloud_base::protocol::kv::route;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use testkit::TestCluster;
 
-/// Of ten times the writes that may wait, the surplus is refused at once, with its own error code. The writes that were taken are answered.
+/// With ten times more writes than the queue holds, the excess is rejected immediately with a dedicated error code, and
+/// accepted writes complete.
 #[tokio::test(flavor = "multi_thread")]
 async fn too_many_writes_are_refused_at_once() {
     let _exclusive = testkit::MACHINE.write().await;
     let cluster = TestCluster::single("").await;
     let url = format!("{}{}/load", cluster.url(1), route::KV);
     let http = reqwest::Client::builder().timeout(Duration::from_secs(20)).build().unwrap();
-    // Each caller reads its refusal at once, because the node soon closes the connection.
+    // Read each error body immediately, because the node closes the connection soon after.
     let writes = (0..400).map(async |_| {
         let response = http.put(&url).body(vec![7; 1 << 19]).send().await.unwrap();
         let is_done = response.status().as_u16() == 200;

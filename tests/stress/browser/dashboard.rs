@@ -1,4 +1,4 @@
-//! `client dashboard`: what it shows of a cluster whose nodes and links fail.
+//! Browser tests of `client dashboard` under node and network faults.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,14 +14,15 @@ use tokio::process::Command;
 
 use super::Browser;
 
-/// The promise is two seconds. A busy machine, on which the browser is slow too, gets three times as long.
+/// The dashboard should update within two seconds. Allow three times that for a loaded machine, which also slows the
+/// browser.
 const SOON: Duration = Duration::from_secs(6);
 
 async fn serve_dashboard(cluster: &TestCluster, arguments: &str) -> ServedPage {
     ServedPage::start(cluster.client_command(&format!("dashboard --port 0 {arguments}"))).await
 }
 
-/// Waits for a text that has to come soon.
+/// Waits for `text` and asserts that it appeared within `SOON`.
 async fn shows_soon(browser: &Browser, css: &str, text: &str) {
     let began = now();
     browser.shows(css, text).await;
@@ -33,7 +34,8 @@ async fn shows_soon(browser: &Browser, css: &str, text: &str) {
 async fn the_next_leader_is_named_and_why_it_won_and_all_nodes_may_go_and_come_back() {
     let _shared = testkit::MACHINE.read().await;
     let browser = Browser::start().await;
-    // A slow start must not trip the dead-man switch: Raft's own timer would then race the Bully election that the page should show.
+    // A slow start must not trip the dead-man switch: Raft's own timer would then race the Bully election that the page
+    // should show.
     let mut cluster = TestCluster::start(3, &format!("{PATIENT}dead_man_ms = 20000\n")).await;
     let first = cluster.settled().await;
     let page = serve_dashboard(&cluster, "").await;
@@ -80,7 +82,7 @@ async fn both_sides_of_a_partition_are_seen_and_which_one_counts() {
     browser.shows("#verdicts", "Writes work – 2 of 3 nodes agree").await;
     browser.photograph("live-parted").await;
 
-    // With one more node cut off there is no majority.
+    // Partitioning one more node would lose the quorum.
     browser.find(By::Id("cut_off")).await.unwrap().click().await.unwrap();
     browser.shows("dialog", "there is no majority").await;
     browser.press(Key::Enter + "").await;
@@ -89,7 +91,7 @@ async fn both_sides_of_a_partition_are_seen_and_which_one_counts() {
     browser.shows("#verdicts", "Writes work – 3 of 3 nodes agree").await;
 }
 
-/// The promise: nothing happens in a lesson before its reader is ready for it.
+/// A lesson advances only when the user clicks to continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lesson_waits_for_its_reader() {
     let _shared = testkit::MACHINE.read().await;
@@ -110,7 +112,7 @@ async fn a_lesson_waits_for_its_reader() {
     browser.shows("h1", "leads since term").await;
     assert_eq!(browser.find(By::Id("outcome")).await.unwrap().text().await.unwrap(), "");
     let press = async |button: &str| {
-        // The button ignores a second click within a second, so wait until it is ready.
+        // The button is debounced for one second, so wait until it is ready.
         browser.shows("#go-on:not([aria-busy])", button).await.click().await.unwrap();
     };
     press("Do it").await;

@@ -1,5 +1,5 @@
-//! `client serve`: the page does what the commands do, and needs only a keyboard. Whatever hands do, no view is spent unasked, and none is
-//! lost.
+//! Browser tests of the `client serve` gallery. It matches the CLI's behavior and is fully keyboard accessible. No
+//! interaction spends a view without confirmation or loses one.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use thirtyfour::prelude::*;
 
 use super::Browser;
 
-/// All cases share one cluster and one browser: these take longer to start than most cases take.
+/// The cases share one cluster and one browser, because starting them takes longer than most cases.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_gallery_spends_no_view_unasked_and_loses_none() {
     let _shared = testkit::MACHINE.read().await;
@@ -30,18 +30,18 @@ async fn the_gallery_spends_no_view_unasked_and_loses_none() {
     what_nobody_has_seen_opens_again_at_no_cost(browser, &story).await;
 }
 
-/// Serves a user's gallery for a directory of the story.
+/// Serves a user's gallery for a subdirectory of the fixture.
 async fn serve_gallery(story: &Story, user: &str, directory: &str) -> ServedPage {
     let arguments = story.words(&format!("serve --user {user} --page-port 0 --pictures @{directory}"));
     ServedPage::start(story.cluster.client_command(&arguments)).await
 }
 
-/// Runs a script on the page.
+/// Runs JavaScript on the page and returns its result.
 async fn run(browser: &Browser, script: &str) -> Value {
     browser.execute(script, Vec::new()).await.unwrap().json().clone()
 }
 
-/// Presses the button that opens a picture, and waits for the question.
+/// Presses an image's Open button and waits for the confirmation dialog.
 async fn press_open(browser: &Browser, name: &str, question: &str) {
     browser.shows("#pictures", name).await;
     run(browser, &format!("document.querySelector('[aria-label=\"Open {name}\"]').focus()")).await;
@@ -49,20 +49,20 @@ async fn press_open(browser: &Browser, name: &str, question: &str) {
     browser.shows("dialog", question).await;
 }
 
-/// Presses Enter on a question that has been there for a while.
+/// Confirms the dialog with Enter, after its accidental-input guard has expired.
 async fn agree(browser: &Browser) {
     browser.let_time_pass().await;
     browser.press(Key::Enter).await;
 }
 
-/// How many views of the pictures in a directory were spent.
+/// Returns the total number of views that Bob has spent on the images in a directory.
 async fn spent(story: &Story, directory: &str) -> u64 {
     let rights = story.done(&format!("rights @{directory} --user bob -o json")).await;
     let lines = rights.lines().filter(|line| line.starts_with('{'));
     lines.map(|line| serde_json::from_str::<Value>(line).unwrap()["right"]["spent"].as_u64().unwrap()).sum()
 }
 
-/// Until a picture was seen or saved it opens again at no cost, also from a new `client serve`.
+/// Until an image has been displayed or saved, it reopens without spending a view, even after `client serve` restarts.
 async fn a_view_is_spent_for_good_only_when_the_picture_was_seen(story: &Story) {
     story.done("encrypt --input @photo.png --owner alice --to bob=2 -o @calls/beach.png").await;
     let image = story.done("inspect @calls/beach.png -o json").await;
@@ -121,13 +121,13 @@ async fn a_request_is_answered_and_a_picture_locked(browser: &Browser, story: &S
     story.done("decline all --yes --user bob").await;
 }
 
-/// Chooses files of the story to be locked. The keyboard cannot do that in a headless browser, so the driver does.
+/// Selects fixture files to seal. Uses the driver, because a headless browser has no keyboard-accessible file picker.
 async fn choose(browser: &Browser, story: &Story, names: &[&str]) {
     let paths: Vec<String> = names.iter().map(|name| story.path(name).display().to_string()).collect();
     browser.find(By::Id("files")).await.unwrap().send_keys(paths.join("\n")).await.unwrap();
 }
 
-/// Moving on to another picture asks before it spends a view, and coming back spends none.
+/// Navigating to the next image asks for confirmation before spending a view. Navigating back spends none.
 async fn offers_are_fetched_together_and_opened_in_a_row(browser: &Browser, story: &Story) {
     const HEBREW: &str = "תמונה";
     for (name, seed) in [(HEBREW, 10), ("hill.png", 11), ("lake.png", 12)] {
@@ -137,7 +137,7 @@ async fn offers_are_fetched_together_and_opened_in_a_row(browser: &Browser, stor
     let gallery = serve_gallery(story, "bob", "row").await;
     browser.goto(&gallery.address).await.unwrap();
     browser.shows("#letters", "3 pictures are offered to you").await;
-    // The number of views stands behind the name, though the name is written from right to left.
+    // The view count appears to the right of the name, even for a right-to-left name.
     let places = "const p = [...document.querySelectorAll('#letters p')].find((p) => p.textContent.includes('תמונה'));
         const number = document.createRange();
         number.setStart(p.lastChild, 2);
@@ -168,7 +168,7 @@ async fn offers_are_fetched_together_and_opened_in_a_row(browser: &Browser, stor
     assert_eq!(spent(story, "row").await, 2);
 }
 
-/// What the page says about many pictures leaves room for them, and its advice fits.
+/// A notification about many images does not cover the gallery, and its hint matches the error.
 async fn the_news_are_short_and_say_what_to_do(browser: &Browser, story: &Story) {
     let mut names = Vec::new();
     for number in 0..6 {
@@ -195,13 +195,14 @@ async fn the_news_are_short_and_say_what_to_do(browser: &Browser, story: &Story)
     browser.shows("#news", "received.png is not locked: it is locked already. To open it, put it into").await;
 }
 
-/// A double click on "Open" and a held Enter only lead to the question, though the button that spends the view then lies under them.
+/// Double-clicking "Open" or holding Enter only opens the dialog, even if the confirm button appears under the pointer
+/// or takes focus.
 async fn only_a_second_act_spends_a_view(browser: &Browser, story: &Story) {
-    // The page finds locked pictures by their content, not by their names.
+    // The gallery detects sealed images by content, not by file name.
     let said = story.done("encrypt --input @photo.png --owner alice --to bob=3 -o @hands/beach.jpg").await;
     assert!(said.contains("it is a PNG, though its name ends in .jpg"), "{said}");
     let gallery = serve_gallery(story, "bob", "hands").await;
-    // Forget what the pages of other cases have requested.
+    // Discard the network log of earlier cases.
     browser.goto("about:blank").await.unwrap();
     browser.requests_elsewhere(&gallery.address).await;
     browser.goto(&gallery.address).await.unwrap();
@@ -229,7 +230,7 @@ async fn only_a_second_act_spends_a_view(browser: &Browser, story: &Story) {
     browser.shows("dialog", "Open it?").await;
     assert_eq!(spent(story, "hands").await, 1);
 
-    // Neither do loading the page again, leaving it and coming back.
+    // Reloading the page, or navigating away and back, does not spend a view either.
     browser.refresh().await.unwrap();
     browser.goto("about:blank").await.unwrap();
     browser.back().await.unwrap();
@@ -238,7 +239,7 @@ async fn only_a_second_act_spends_a_view(browser: &Browser, story: &Story) {
     assert_eq!(browser.requests_elsewhere(&gallery.address).await, [""; 0]);
 }
 
-/// Bob sees what alice lets him see, before he fetches a picture and before he opens it, and it costs no view.
+/// Bob sees the previews that Alice enabled, both before fetching and before opening, without spending a view.
 async fn pictures_are_seen_before_they_are_opened(browser: &Browser, story: &Story) {
     for (name, seed) in [("harbour.png", 41), ("tower.png", 42), ("cake.png", 43)] {
         fs::write(story.path(name), picture(seed)).unwrap();
@@ -250,7 +251,7 @@ async fn pictures_are_seen_before_they_are_opened(browser: &Browser, story: &Sto
     browser.shows("#letters", "3 pictures are offered to you").await;
     let previews = async |part: &str, number: usize| {
         wait_for("the previews are there", async || {
-            // They come when they are in view.
+            // Previews load lazily when scrolled into view.
             let look = format!(
                 "document.querySelector('{part} .frame:not(:has(canvas))')?.scrollIntoView();
                 return document.querySelectorAll('{part} .frame canvas').length"
@@ -271,7 +272,7 @@ async fn pictures_are_seen_before_they_are_opened(browser: &Browser, story: &Sto
     assert_eq!(spent(story, "album").await, 0);
 }
 
-/// Alice makes a link, gives one more view and takes the link back, all on the card of the picture.
+/// From the image's card, Alice creates a share link, adds a view to it and revokes it.
 async fn a_link_is_made_on_the_page(browser: &Browser, story: &Story) {
     let gallery = serve_gallery(story, "alice", "alice").await;
     browser.goto(&gallery.address).await.unwrap();
@@ -297,7 +298,8 @@ async fn a_link_is_made_on_the_page(browser: &Browser, story: &Story) {
     assert!(story.done("links --user alice").await.contains("there is none"));
 }
 
-/// A picture is opened, and the user does not get to see it: the browser does not draw it, the page is loaded again, the browser is killed.
+/// An opened image is never displayed because the browser cannot render it, the page is reloaded, or the browser is
+/// killed.
 async fn what_nobody_has_seen_opens_again_at_no_cost(browser: Browser, story: &Story) {
     const UNSEEN: &str = "opened, and not seen: it opens again at no cost";
     fs::write(story.path("phone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
@@ -329,7 +331,7 @@ async fn what_nobody_has_seen_opens_again_at_no_cost(browser: Browser, story: &S
     assert_eq!(spent(story, "unseen").await, 1);
 }
 
-/// Opens the picture on the page, whose program answers, but the page never gets the answer.
+/// Opens the image, but drops the server's response before the page can process it.
 async fn open_without_seeing(browser: &Browser, question: &str) {
     let withhold = "const ask = window.fetch;
         window.fetch = async (address, options) => {

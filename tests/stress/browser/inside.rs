@@ -1,4 +1,4 @@
-//! The page that steps through an election, as `demo lesson inside` brings it along.
+//! Browser tests of the election walkthrough page bundled with `demo lesson inside`.
 
 use thirtyfour::prelude::*;
 
@@ -13,7 +13,7 @@ async fn click(browser: &Browser, css: &str, text: &str) {
     browser.shows(css, text).await.click().await.unwrap();
 }
 
-/// A student steps forward, answers, goes back, loses a vote, and compares what came of it.
+/// Steps forward, answers a quiz question, drops a vote, compares the two runs and steps back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_vote_is_compared_with_the_run_in_which_it_came() {
     let _shared = testkit::MACHINE.read().await;
@@ -22,7 +22,7 @@ async fn a_lost_vote_is_compared_with_the_run_in_which_it_came() {
     browser.shows("h1", "Node 1 leads in term 1.").await;
     browser.press(Key::Right).await;
     browser.shows("#question", "Who will lead?").await;
-    // The next step waits for the answer.
+    // The page does not advance until the question is answered.
     browser.press(Key::Right).await;
     browser.shows("#text", "You kill node 1.").await;
     browser.press("1").await;
@@ -44,7 +44,7 @@ async fn a_lost_vote_is_compared_with_the_run_in_which_it_came() {
     browser.photograph("inside").await;
 }
 
-/// Without votes two nodes lead in one term. With the votes back, the same happens to one alone.
+/// Without voting, two nodes lead in the same term. With voting restored, the same scenario has one leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_votes_two_lead_and_with_votes_one_does() {
     let _shared = testkit::MACHINE.read().await;

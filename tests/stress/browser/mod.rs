@@ -1,4 +1,4 @@
-//! A headless browser, as wide as a phone, which uses the pages as people do.
+//! Browser test harness: drives the web pages through a headless browser with a phone-sized viewport.
 
 mod dashboard;
 mod gallery;
@@ -22,12 +22,11 @@ use thirtyfour::stringmatch::StringMatch;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-/// How often a page is looked at for what it should show.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// A browser and its driver. Both end when this is dropped. It has all methods of [`WebDriver`], too.
+/// A browser and its driver process, both terminated on drop. Dereferences to [`WebDriver`].
 pub struct Browser {
-    // The order matters: the browser ends through its driver.
+    // Drop order matters: the browser is closed through the driver process.
     driver: WebDriver,
     _process: Child,
     _output: BufReader<ChildStdout>,
@@ -43,7 +42,7 @@ impl Deref for Browser {
 }
 
 impl Browser {
-    /// Starts a browser, which must be installed.
+    /// Starts a browser. Chromium and chromedriver must be installed.
     pub async fn start() -> Browser {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new("chromedriver");
@@ -59,7 +58,7 @@ impl Browser {
             }
         };
         let mut wanted = DesiredCapabilities::chrome();
-        // The browser resolves no host names of the internet, so no request leaves the machine, even if a page makes one.
+        // Block DNS for external hosts, so that no request leaves the machine even if a page attempts one.
         for argument in [
             "--headless=new",
             "--no-sandbox",
@@ -69,7 +68,7 @@ impl Browser {
         ] {
             wanted.add_arg(argument).unwrap();
         }
-        // An emulated phone may be narrower than 500 pixels, and a window may not.
+        // Use device emulation, because a window cannot be narrower than 500 pixels.
         let phone = json!({"deviceMetrics": {"width": 360, "height": 640, "pixelRatio": 1.0}});
         wanted.add_experimental_option("mobileEmulation", phone).unwrap();
         wanted.set("goog:loggingPrefs", json!({"browser": "ALL", "performance": "ALL"})).unwrap();
@@ -77,18 +76,19 @@ impl Browser {
         Browser { driver, _process: process, _output: output, _directory: directory }
     }
 
-    /// Presses keys one after another: text, or special ones such as `Key::Tab`.
+    /// Types text or special keys such as `Key::Tab`, in order.
     pub async fn press(&self, keys: impl Into<TypingData>) {
         self.action_chain().send_keys(keys).perform().await.unwrap();
     }
 
-    /// Puts the page's clock forward by a second. Pages ignore clicks that come too early to be meant for what has just appeared.
+    /// Advances the page's clock by one second. Pages ignore clicks on elements that have only just appeared, to
+    /// prevent accidental input.
     pub async fn let_time_pass(&self) {
         const SECOND: &str = "const now = performance.now.bind(performance); performance.now = () => now() + 1000;";
         self.execute(SECOND, Vec::new()).await.unwrap();
     }
 
-    /// Holds Enter down. Like a keyboard, this repeats the key.
+    /// Holds Enter down, with key repeat.
     pub async fn hold_enter(&self) {
         let devtools = self.cdp();
         let enter = |kind: &str, is_repeated: bool| {
@@ -104,7 +104,7 @@ impl Browser {
         enter("keyUp", false).await.unwrap();
     }
 
-    /// kill -9 for the browser, which is a child of its driver.
+    /// Sends SIGKILL to the browser, which is a child of the driver process.
     pub async fn kill(self) {
         let driver = self._process.id().unwrap();
         let children = fs::read_to_string(format!("/proc/{driver}/task/{driver}/children")).unwrap();
@@ -113,7 +113,7 @@ impl Browser {
         }
     }
 
-    /// Presses Tab until the element with this name has the focus.
+    /// Presses Tab until the element with the given accessible name has focus.
     pub async fn tab_to(&self, name: &str) {
         const NAME: &str = "const e = document.activeElement;
             return (e.ariaLabel ?? e.labels?.[0]?.innerText ?? e.innerText ?? '').trim();";
@@ -129,7 +129,7 @@ impl Browser {
         panic!("Tab does not come to {name:?}, only to {passed:#?}");
     }
 
-    /// Waits for an element that shows this text.
+    /// Waits for a visible element that matches `css` and contains `text`.
     pub async fn shows(&self, css: &str, text: &str) -> WebElement {
         let deadline = now() + DEADLINE;
         let find = async || {
@@ -137,7 +137,7 @@ impl Browser {
             query.and_displayed().first().await
         };
         let mut found = find().await;
-        // The page may replace an element between the moment it is found and the moment its text is read.
+        // Retry if the page replaced the element between finding it and reading its text.
         while found.as_ref().is_err_and(|error| error.to_string().contains("stale element")) && now() < deadline {
             found = find().await;
         }
@@ -151,7 +151,7 @@ impl Browser {
         }
     }
 
-    /// Returns the addresses on other servers than the page's that were requested since the last call.
+    /// Returns the cross-origin URLs requested since the last call.
     pub async fn requests_elsewhere(&self, page: &str) -> Vec<String> {
         let own: String = page.split_inclusive('/').take(3).collect();
         let url = |message: &str| {
@@ -166,7 +166,7 @@ impl Browser {
         urls.filter(|url| !["blob:", "data:", &own].iter().any(|start| url.starts_with(start))).collect()
     }
 
-    /// Saves a screenshot to `target/tmp/NAME.png`, for people to look at.
+    /// Saves a screenshot to `target/tmp/NAME.png` for manual inspection.
     pub async fn photograph(&self, name: &str) {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name).with_extension("png");
         self.screenshot(&path).await.unwrap();
@@ -198,7 +198,7 @@ async fn a_page_works_by_keyboard_and_asks_no_other_host() {
     browser.shows("p", "an answer and 360 pixels").await;
     browser.photograph("keyboard").await;
     assert_eq!(browser.requests_elsewhere(&page.address).await, [""; 0]);
-    // The check can fail.
+    // Verify that the check detects a request to another origin.
     browser.goto(&other.address).await.unwrap();
     assert!(!browser.requests_elsewhere(&page.address).await.is_empty());
     drop(page);

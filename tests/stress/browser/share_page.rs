@@ -1,4 +1,4 @@
-//! The page that a share link opens.
+//! Browser tests of the share link page.
 
 use std::fs;
 
@@ -26,13 +26,13 @@ async fn grandma_taps_and_sees_the_picture() {
     browser.photograph("link-open").await;
     let drawn = browser.execute("return document.querySelector('img').naturalWidth", Vec::new()).await.unwrap();
     assert!(drawn.json().as_u64().unwrap() > 0);
-    // Whoever comes back within the hour sees it again, and it is the same view.
+    // Reloading within an hour shows the image again without spending another view.
     browser.refresh().await.unwrap();
     browser.shows("li", "You can look at it once more").await;
     assert_eq!(left(&Opened::new(&story, url).look().await.unwrap()), [1]);
     assert_eq!(browser.requests_elsewhere(url).await, [""; 0]);
 
-    // Some mail programs write `#` as %23.
+    // Some email clients encode `#` as `%23`.
     browser.goto(&url.replace('#', "%23")).await.unwrap();
     browser.shows("li", "once more").await;
     browser.goto(&url[..url.len() - 3]).await.unwrap();

@@ -1,9 +1,9 @@
-//! The newest level at which this program can work.
+//! The highest cluster version that this binary supports.
 
 use crate::protocol::cluster_version::Level;
 
-/// The newest level that this program knows. In a debug build `CLOUD_NEWEST` can name another level, so that tests can imitate another
-/// release.
+/// Returns the highest supported cluster version. In debug builds, `CLOUD_NEWEST` overrides it so that tests can
+/// simulate another release.
 pub fn newest_level() -> Level {
     #[cfg(debug_assertions)]
     if let Some(level) = std::env::var("CLOUD_NEWEST").ok().and_then(|text| text.parse().ok()) {

@@ -1,5 +1,5 @@
-//! Environment variables such as `NODE_ID`, which override settings of the configuration. This module parses their texts; the program reads
-//! the environment.
+//! Configuration overrides from environment variables such as `NODE_ID`. This module only parses the values; the caller
+//! reads the environment.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,28 +13,28 @@ use crate::id::NodeId;
 use crate::protocol::address::Address;
 use crate::units::parse::whole;
 
-/// The id of this node. If it is not set, all other variables are ignored.
+/// This node's ID. If unset, all other variables are ignored.
 pub const NODE_ID: &str = "NODE_ID";
 /// The HTTP port.
 pub const PORT: &str = "PORT";
-/// The URL of each node by its id, as in `{"2":"http://localhost:8002"}`.
+/// A JSON map from node ID to URL, e.g. `{"2":"http://localhost:8002"}`.
 pub const PEERS_JSON: &str = "PEERS_JSON";
 /// The log level.
 pub const LOG_LEVEL: &str = "LOG_LEVEL";
-/// The variables for Raft's timings, each with the key of the setting that it overrides.
+/// The Raft timing variables, each paired with the configuration key that it overrides.
 const TIMINGS: [(&str, &str); 3] = [
     ("HEARTBEAT_MS", "election.raft_heartbeat_ms"),
     ("ELECTION_MIN_MS", "election.raft_election_min_ms"),
     ("ELECTION_MAX_MS", "election.raft_election_max_ms"),
 ];
 
-/// The variables that are set, by name.
+/// The environment variables that are set, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Variables(BTreeMap<&'static str, String>);
 
 impl Variables {
-    /// Reads each variable with `read`; empty ones count as unset. Returns none without `NODE_ID`, because many shells set `PORT` for other
-    /// programs.
+    /// Reads each variable with `read`, treating empty values as unset. Returns `None` without `NODE_ID`, because many
+    /// environments set `PORT` for other programs.
     pub fn new(read: impl Fn(&str) -> Option<String>) -> Option<Variables> {
         let names = [NODE_ID, PORT, PEERS_JSON, LOG_LEVEL].into_iter().chain(TIMINGS.map(|(name, _)| name));
         let texts = names.filter_map(|name| Some((name, read(name)?.replace(char::is_control, " "))));
@@ -42,34 +42,34 @@ impl Variables {
         texts.contains_key(NODE_ID).then_some(Variables(texts))
     }
 
-    /// Removes a variable that a flag or another variable overrides, and returns its text.
+    /// Removes a variable that is overridden by a flag or another variable, and returns its value.
     pub fn remove(&mut self, name: &str) -> Option<String> {
         self.0.remove(name)
     }
 
-    /// The id of this node.
+    /// Returns this node's ID.
     ///
     /// # Errors
-    /// [`ConfigError::Variable`] if `NODE_ID` is missing or is not a node id.
+    /// Returns [`ConfigError::Variable`] if `NODE_ID` is missing or invalid.
     pub fn node(&self) -> Result<NodeId, ConfigError> {
         self.value(NODE_ID, str::parse)?.ok_or_else(|| wrong(NODE_ID, "it is missing"))
     }
 
-    /// The log level, if `LOG_LEVEL` is set.
+    /// Returns the log level, if `LOG_LEVEL` is set.
     ///
     /// # Errors
-    /// [`ConfigError::Variable`] if the text is not a log level.
+    /// Returns [`ConfigError::Variable`] if the value is not a valid log level.
     pub fn log_level(&self) -> Result<Option<LevelFilter>, ConfigError> {
         self.value(LOG_LEVEL, |text| {
             text.parse().map_err(|_| format!("\"{text}\" is no level: use error, warn, info, debug, trace or off"))
         })
     }
 
-    /// Applies the variables to the configuration. `listen` has the port of `--listen`, if that is given, and the flag or variable that has
-    /// set it. It takes precedence over `PORT`.
+    /// Applies the overrides to `config`. `listen` is the `--listen` port, if any, paired with the flag or variable
+    /// that set it. It takes precedence over `PORT`.
     ///
     /// # Errors
-    /// One of them cannot be read, or they contradict one another or the rest of the configuration.
+    /// Fails if a variable is malformed, or conflicts with another variable or the rest of the configuration.
     pub fn apply(&self, config: &mut ClusterConfig, listen: Option<(u16, String)>) -> Result<(), ConfigError> {
         self.apply_timings(config)?;
         let id = self.node()?;
@@ -106,7 +106,8 @@ impl Variables {
             own.http = own.http.with_port(port);
             config.origins.note(&format!("nodes.{id}"), by);
         }
-        // The configuration was valid before, so an error here is the fault of the variables, and the message quotes them.
+        // The configuration was valid before the overrides, so any error is caused by them. Include them in the
+        // message.
         config.validate().map_err(|error| ConfigError::Variable(format!("{self}: {error}")))
     }
 
@@ -137,7 +138,7 @@ impl Variables {
     }
 }
 
-/// `NAME=text` of each variable, for logs and error messages.
+/// Formats each variable as `NAME=value`, for logs and error messages.
 impl fmt::Display for Variables {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let texts: Vec<String> = self.0.iter().map(|(name, text)| format!("{name}={text}")).collect();
@@ -149,12 +150,12 @@ fn wrong(name: &str, reason: &str) -> ConfigError {
     ConfigError::Variable(format!("{name}: {reason}"))
 }
 
-/// Parses the nodes in `PEERS_JSON`.
+/// Parses the node list in `PEERS_JSON`.
 fn nodes(text: &str) -> Result<Vec<ConfiguredNode>, String> {
     let urls: BTreeMap<String, String> = serde_json::from_str(text).map_err(|error| {
         format!("{error}; write it as in '{{\"2\":\"http://localhost:8002\"}}', in a shell with the single quotes")
     })?;
-    // If the JSON lists a node twice, the map keeps only the last URL, and has fewer entries than the text has URLs.
+    // The map keeps only the last URL for a duplicate key, so detect duplicates by counting the URLs in the text.
     if urls.len() < text.matches("://").count() {
         return Err("a node stands in it twice: give each its own number".to_owned());
     }
@@ -175,7 +176,7 @@ fn address(url: &str) -> Result<Address, String> {
         _ => return Err(format!("\"{url}\" is no address of a node: write it as in http://localhost:8002")),
     };
     let address: Address = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
-    // Replaces `localhost` by 127.0.0.1, so that the same address is recognised in both forms.
+    // Normalize `localhost` to 127.0.0.1, so that both spellings compare equal.
     let address = address.fixed().map_or(address, Address::from);
     match address.is_loopback() {
         true if is_tls => Err(format!("on one machine nodes speak HTTP: write http://{address}")),
@@ -199,7 +200,7 @@ mod tests {
         Variables::new(|name| texts.get(name).map(|text| (*text).to_owned()))
     }
 
-    /// Applies these variables for node 1 to the default configuration.
+    /// Applies `texts` to the default configuration, as node 1.
     fn apply_for_node_1(texts: &[(&str, &str)]) -> Result<ClusterConfig, String> {
         let mut config = ClusterConfig::default();
         let variables = variables(&[&[(NODE_ID, "1")], texts].concat()).unwrap();
@@ -252,7 +253,7 @@ mod tests {
             (&[(PORT, "65000")], &["PORT=65000: ", "node port would be over 65535"]),
             (&[(PORT, "8002")], &["PORT=8002: ", "address 127.0.0.1:8002 of node 2 is taken"]),
             (&[(PEERS_JSON, ONLY_NODE_2)], &["PORT: it is missing", "PORT=8001"]),
-            // What a shell makes of the JSON if it stands without single quotes.
+            // The result of passing the JSON through a shell without single quotes.
             (&[(PEERS_JSON, "{2:http://localhost:8002}")], &["PEERS_JSON: key must be a string", "'{\"2\":\"http://"]),
             (&[(PEERS_JSON, r#"{"2":"http://[::1]:1","2":"http://[::1]:2"}"#)], &["PEERS_JSON: ", "twice"]),
             (&[(PEERS_JSON, r#"{"two":"http://[::1]:1"}"#)], &["PEERS_JSON: \"two\" is not a node id"]),

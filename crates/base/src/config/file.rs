@@ -20,14 +20,14 @@ use crate::id::NodeId;
 use crate::protocol::address::Address;
 use crate::protocol::membership::{self, Place};
 
-/// Where the configuration is looked for when no file is named.
+/// The default configuration path.
 pub const DEFAULT_CONFIG: &str = "config/cluster.toml";
 
-/// Where the configuration is looked for next. On a machine that has only a bundle of `cloud-node init`, it lies beside the bundle, and
-/// there is no directory `config`.
+/// The fallback configuration path. A machine that has only a `cloud-node init` bundle has no `config` directory, so
+/// the file is next to the bundle.
 const CONFIG_BESIDE_BUNDLES: &str = "cluster.toml";
 
-/// Why a configuration cannot be used.
+/// An error in loading or validating the configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration {path}: {source}; name an existing file with --config")]
@@ -35,41 +35,41 @@ pub enum ConfigError {
     #[error("{path}: {reason}")]
     Invalid {
         path: PathBuf,
-        /// The line, and what is wrong there.
+        /// The line number and a description of the problem.
         reason: String,
     },
     #[error("the configuration cannot work: {0}")]
     Contradiction(String),
-    /// An environment variable such as `NODE_ID` is wrong.
+    /// An environment variable such as `NODE_ID` has an invalid value.
     #[error("{0}")]
     Variable(String),
     #[error("node {node} is not in the configuration, which lists {known}: add it there, or name another node")]
     UnknownNode { node: NodeId, known: String },
 }
 
-/// The whole configuration of a cluster; every key has a default.
+/// The complete cluster configuration. Every key has a default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// Directory of the nodes' data and of the secrets.
+    /// Directory for node data and secrets.
     pub data: PathBuf,
-    /// The bundle of secrets of this machine's node, from `cloud-node init`; without it the nodes make their own in `data`.
+    /// This node's secrets bundle from `cloud-node init`. If unset, the nodes generate their own secrets in `data`.
     pub secrets: Option<PathBuf>,
-    /// Where the directory `kept` lies, with the pictures that the cluster keeps; by default in `data`.
+    /// Parent of the blob directory (`kept/`), which holds the stored images. Defaults to `data`.
     pub kept: Option<PathBuf>,
     pub nodes: Vec<ConfiguredNode>,
     pub http: HttpRules,
     pub election: ElectionNumbers,
-    /// When the ledger's log is replaced by a snapshot.
+    /// Log compaction settings.
     pub log: LogNumbers,
     pub jobs: JobNumbers,
     pub failures: FailureNumbers,
     pub recovery: RecoveryNumbers,
     pub limits: LimitNumbers,
     pub links: LinkNumbers,
-    /// How much the nodes log, unless `RUST_LOG` or `LOG_LEVEL` says so. It is read anew after SIGHUP.
+    /// The nodes' log level, unless overridden by `RUST_LOG` or `LOG_LEVEL`. Reloaded on SIGHUP.
     pub log_level: Option<LogLevel>,
-    /// The file, flag or variable that has set each setting.
+    /// The file, flag or environment variable that set each setting.
     #[serde(skip)]
     pub origins: Origins,
 }
@@ -95,7 +95,7 @@ impl Default for ClusterConfig {
     }
 }
 
-/// How much a node logs.
+/// Log verbosity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
@@ -120,45 +120,46 @@ impl From<LogLevel> for log::LevelFilter {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfiguredNode {
-    /// The node's id, as in `cloud-node 1`.
+    /// The node's ID, e.g. 1 in `cloud-node 1`.
     pub id: NodeId,
-    /// Where the node listens for people and programs.
+    /// Listen address for clients.
     pub http: Address,
-    /// Where the node listens for other nodes; by default the HTTP port + 1000.
+    /// Listen address for peers. Defaults to the HTTP port + 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<Address>,
 }
 
 impl ConfiguredNode {
-    /// A node on this machine at its default address: 127.0.0.1:8001 for node 1, and so on.
+    /// Returns a local node at its default address: 127.0.0.1:8001 for node 1, and so on.
     pub fn here(id: u16) -> ConfiguredNode {
         let http = SocketAddr::from((Ipv4Addr::LOCALHOST, 8000 + id)).into();
         ConfiguredNode { id: NodeId(id), http, peer: None }
     }
 
-    /// Both addresses of the node.
+    /// Returns the node's HTTP and peer addresses.
     pub fn place(&self) -> Place {
         Place::new(self.http.clone(), self.peer_address())
     }
 
-    /// Where the node listens for other nodes. If the default port would be over 65535, this is the HTTP address, and
-    /// [`ClusterConfig::validate`] refuses it.
+    /// Returns the listen address for peers. If the default port would exceed 65535, returns the HTTP address, which
+    /// [`ClusterConfig::validate`] rejects.
     pub fn peer_address(&self) -> Address {
         let beside = || Place::beside(&self.http).map_or_else(|| self.http.clone(), |place| place.peer);
         self.peer.clone().unwrap_or_else(beside)
     }
 }
 
-/// The file to read: the named one, else the first of the two usual places where there is one.
+/// Returns the explicit path if given, otherwise the first of the two default paths that exists.
 fn file_to_read(named: Option<&Path>) -> Option<&Path> {
     named.or_else(|| [DEFAULT_CONFIG, CONFIG_BESIDE_BUNDLES].map(Path::new).into_iter().find(|path| path.exists()))
 }
 
 impl ClusterConfig {
-    /// Reads the named file; without a name, [`DEFAULT_CONFIG`] where it exists, or `cluster.toml` in this directory, else the defaults.
+    /// Loads the configuration from `named`. Without a path, tries [`DEFAULT_CONFIG`], then `cluster.toml` in the
+    /// working directory, and finally uses the defaults.
     ///
     /// # Errors
-    /// A named file that is missing, an unknown key, or values that contradict one another.
+    /// Fails if the given file is missing, a key is unknown, or the values are inconsistent.
     pub fn load(named: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
         let Some(path) = file_to_read(named) else { return Ok(ClusterConfig::default()) };
         let file = std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
@@ -166,7 +167,7 @@ impl ClusterConfig {
         let text = text_encoding::decode(&file).map_err(|error| invalid(error.to_string()))?;
         let file = toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
         let value_error_message = |error| invalid(toml_errors::value_error_message(&text, &error));
-        // Parses the text first, and the table of chosen settings afterwards, because only an error in the text has a line number.
+        // Deserialize the text before the table of overrides, because only errors from the text have line numbers.
         toml::from_str::<ClusterConfig>(&text).map_err(value_error_message)?;
         let chosen = legacy_defaults::chosen(file);
         let origins = Origins::of_file(path, &chosen);
@@ -180,10 +181,10 @@ impl ClusterConfig {
         Ok(config)
     }
 
-    /// Returns the configuration file with its nodes replaced by `count` nodes on this machine, from port 8001 on.
+    /// Returns the configuration as TOML, with its nodes replaced by `count` local nodes starting at port 8001.
     ///
     /// # Errors
-    /// As [`load`](Self::load).
+    /// See [`load`](Self::load).
     pub fn text_with_nodes(named: Option<&Path>, count: u16) -> Result<String, ConfigError> {
         ClusterConfig::load(named)?;
         let mut table = match file_to_read(named) {
@@ -201,21 +202,21 @@ impl ClusterConfig {
         toml::to_string(&table).map_err(invalid)
     }
 
-    /// Like [`load`](Self::load), for a node with a bundle of secrets. Without a name and without [`DEFAULT_CONFIG`], it reads
-    /// `cluster.toml` beside the bundle.
+    /// Like [`load`](Self::load), for a node with a secrets bundle. If no path is given and [`DEFAULT_CONFIG`] does not
+    /// exist, reads `cluster.toml` next to the bundle.
     ///
     /// # Errors
-    /// As [`load`](Self::load).
+    /// See [`load`](Self::load).
     pub fn load_for(bundle: &Path, named: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
         let beside = bundle.with_file_name(CONFIG_BESIDE_BUNDLES);
         let is_beside = named.is_none() && !Path::new(DEFAULT_CONFIG).exists() && beside.exists();
         Self::load(if is_beside { Some(&beside) } else { named })
     }
 
-    /// The entry of one node.
+    /// Looks up a node by ID.
     ///
     /// # Errors
-    /// [`ConfigError::UnknownNode`].
+    /// Returns [`ConfigError::UnknownNode`] if the node is not configured.
     pub fn node(&self, id: NodeId) -> Result<&ConfiguredNode, ConfigError> {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(|| ConfigError::UnknownNode {
             node: id,
@@ -223,32 +224,29 @@ impl ClusterConfig {
         })
     }
 
-    /// Warns if the cluster survives the loss of fewer nodes than people expect.
+    /// Returns a warning if the cluster tolerates fewer failures than its size suggests.
     pub fn warning_of_size(&self) -> Option<String> {
         membership::warning_of_size(self.nodes.len())
     }
 
-    /// The address of a node for people and programs: `http://HOST:PORT`, or `https://HOST:PORT` if the node serves TLS.
+    /// Returns a node's client URL: `http://HOST:PORT`, or `https://HOST:PORT` with TLS.
     pub fn url(&self, node: &ConfiguredNode) -> String {
         self.http.url(&node.http)
     }
 
-    /// Where the nodes of this machine keep pictures for their readers.
+    /// The directory in which this machine's nodes store blobs.
     pub fn kept_directory(&self) -> PathBuf {
-        // A directory of their own, because the configured one may have other files, and other users.
+        // Use a dedicated subdirectory, because the configured directory may be shared with other files and users.
         self.kept.as_ref().unwrap_or(&self.data).join("kept")
     }
 
-    /// Where the secrets of this machine's nodes lie.
+    /// The directory that holds the secrets of this machine's nodes.
     pub fn secrets_directory(&self) -> PathBuf {
         self.secrets.clone().unwrap_or_else(|| self.data.join("cluster"))
     }
 
-    /// The secrets of a node. They come from its bundle if the configuration names one, else from this machine's own secrets, which are
-    /// made if they are missing.
-    ///
-    /// # Errors
-    /// The secrets cannot be used.
+    /// Loads a node's secrets from the configured bundle, or else from this machine's local secrets, which are
+    /// generated if missing.
     pub fn node_secrets(&self, node: NodeId) -> Result<NodeSecrets, SecretsError> {
         match &self.secrets {
             Some(bundle) => secrets::of_bundle(bundle, node),
@@ -256,26 +254,24 @@ impl ClusterConfig {
         }
     }
 
-    /// Whether something has set the list of nodes. Otherwise it is the default one, for a first cluster on this machine.
+    /// Whether the node list was set explicitly, rather than being the default local cluster.
     pub fn names_nodes(&self) -> bool {
         self.origins.of("nodes") != DEFAULT
     }
 
-    /// Where a node keeps its log and snapshots.
+    /// The directory that holds a node's log and snapshots.
     pub fn node_directory(&self, id: NodeId) -> PathBuf {
         self.data.join(format!("node-{id}"))
     }
 
-    /// The directories of all nodes that have data here, whether the configuration names them or not.
-    ///
-    /// # Errors
-    /// They cannot be listed.
+    /// Lists the directories of all nodes with local data, including nodes that are not in the configuration.
     pub fn node_directories(&self) -> io::Result<BTreeMap<NodeId, PathBuf>> {
         let entries = match fs::read_dir(&self.data) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
             entries => entries?,
         };
-        // `cloud-node rescue` keeps old directories here too. What follows `node-` in their names is not a node id, so they are skipped.
+        // `cloud-node rescue` also keeps old directories here. Their suffix after `node-` is not a node ID, so they are
+        // skipped.
         let node = |path: PathBuf| Some((path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?, path));
         Ok(entries.flatten().filter_map(|entry| node(entry.path())).collect())
     }

@@ -1,25 +1,27 @@
-//! The section `[http]`: whether people and programs are served with TLS, and when they need the admin token.
+//! The `[http]` section: TLS mode, connection limits, and when clients need the admin token.
 
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::address::Address;
 
-/// The section `[http]`.
+/// The `[http]` section.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpRules {
-    /// When HTTP is served with TLS.
+    /// TLS mode of the HTTP listener.
     pub tls: HttpTls,
-    /// Further names that the `Host` header may have, such as that of a proxy. The name in the node's own address, IP addresses and
-    /// `localhost` are always accepted.
+    /// Additional allowed `Host` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
+    /// `localhost` are always allowed.
     pub hosts: Vec<String>,
-    /// The most connections of people and programs at the same time; further ones wait until one is free.
+    /// Maximum number of concurrent client connections. Additional connections wait for a free slot.
     pub connections: u32,
-    /// How long the body of a request may take to arrive, in seconds.
+    /// Timeout for receiving a request body, in seconds.
     pub upload_s: f64,
-    /// Age from which a connection is closed after its next answer, in seconds. At twice this age it is closed without one.
+    /// Maximum connection age, in seconds. An older connection is closed after its next response, or unconditionally at
+    /// twice this age.
     pub connection_s: f64,
-    /// How long a node that stops still answers "not ready", for a load balancer that asks `/readyz`, in seconds.
+    /// Drain period, in seconds. A stopping node reports "not ready" for this long, so that load balancers polling
+    /// `/readyz` can remove it.
     pub drain_s: f64,
 }
 
@@ -36,21 +38,21 @@ impl Default for HttpRules {
     }
 }
 
-/// When HTTP is served with TLS, under the node's certificate.
+/// TLS mode of the HTTP listener. TLS uses the node's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HttpTls {
-    /// With TLS at every address except loopback.
+    /// Use TLS on all non-loopback addresses.
     #[default]
     Auto,
-    /// With TLS at every address. Calls at a loopback address then need the admin token as well.
+    /// Use TLS on all addresses. Loopback requests then also require the admin token.
     Always,
-    /// Never with TLS, because a proxy on the same machine provides it. Every call needs the admin token.
+    /// Disable TLS, because a local proxy terminates it. Every request requires the admin token.
     Never,
 }
 
 impl HttpRules {
-    /// Whether an address is served with TLS.
+    /// Returns whether `address` is served over TLS.
     pub fn is_tls(&self, address: &Address) -> bool {
         match self.tls {
             HttpTls::Auto => !address.is_loopback(),
@@ -59,13 +61,13 @@ impl HttpRules {
         }
     }
 
-    /// The URL of an address: `http://HOST:PORT`, or `https://HOST:PORT` if it is served with TLS.
+    /// Returns `http://HOST:PORT`, or `https://HOST:PORT` if `address` is served over TLS.
     pub fn url(&self, address: &Address) -> String {
         let scheme = if self.is_tls(address) { "https" } else { "http" };
         format!("{scheme}://{address}")
     }
 
-    /// Whether every call to an address needs the admin token. Calls that administer the cluster always need it.
+    /// Returns whether all requests to `address` require the admin token. Admin requests require it regardless.
     pub fn needs_token(&self, address: &Address) -> bool {
         self.tls != HttpTls::Auto || !address.is_loopback()
     }

@@ -1,11 +1,14 @@
-//! Replaces the timings of the first release by the present defaults. Every copy of the first `cluster.toml` has them, and they do not work
-//! over links with a high latency. A file with exactly these timings therefore counts as one without any.
+//! Migrates the first release's default timings to the current defaults.
+//!
+//! Every copy of the original `cluster.toml` contains those timings, and they do not work on high-latency networks. A
+//! file with exactly those values is therefore treated as if it set none.
 
 use toml::{Table, Value};
 
 use super::ElectionNumbers;
 
-/// The timings of the first release: section, key and value. Raft's own three come first, because they must fit one another.
+/// The first release's timings, as (section, key, value). The three Raft timings come first, because they must be
+/// mutually consistent.
 const FIRST_RELEASE: [(&str, &str, i64); 11] = [
     ("election", "raft_heartbeat_ms", 50),
     ("election", "raft_election_min_ms", 200),
@@ -20,8 +23,11 @@ const FIRST_RELEASE: [(&str, &str, i64); 11] = [
     ("recovery", "answer_limit_ms", 200),
 ];
 
-/// Removes the timings that the file has copied from the first release: all of them, or else Raft's three. If the file then still sets some
-/// of Raft's three, and they contradict the present defaults of the others, the others get their values of the first release.
+/// Removes timings copied from the first release: all of them if all match, otherwise the three Raft timings if those
+/// match.
+///
+/// If the file still sets some Raft timings that conflict with the current defaults for the rest, the rest fall back to
+/// their legacy values.
 pub fn chosen(mut file: Table) -> Table {
     let is_copied = |(section, key, first): &(&str, &str, i64)| {
         let value = file.get(*section).and_then(|section| section.get(*key));
@@ -77,8 +83,8 @@ mod tests {
         assert_eq!((changed.suspicion_ms, changed.raft_heartbeat_ms, changed.round_timeout_ms), (200, 400, 60));
     }
 
-    /// Files that the first release accepted are still accepted. Where it is possible, the omitted timings are the defaults, which also
-    /// work over links with a high latency.
+    /// Files accepted by the first release remain valid. Where possible, omitted timings use the current defaults,
+    /// which also work on high-latency networks.
     #[test]
     fn raft_timings_that_a_file_omits_fit_those_that_it_sets() {
         let raft = |text: &str| {

@@ -8,23 +8,23 @@ use toml::{Table, Value};
 
 use super::file::{ClusterConfig, ConfigError};
 
-/// The value of a setting, and what has set it.
+/// A setting's value and its origin.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Setting {
-    /// None if an optional setting is not set.
+    /// `None` if an optional setting is unset.
     pub value: Option<Value>,
-    /// `default`, the path of a file, a flag or a variable.
+    /// `default`, a file path, a flag or an environment variable.
     pub origin: String,
 }
 
-/// The settings by key, such as `jobs.workers`. Each node is one setting, such as `nodes.2`.
+/// Settings by key, such as `jobs.workers`. Each node is a single setting, such as `nodes.2`.
 pub type Settings = BTreeMap<String, Setting>;
 
 impl ClusterConfig {
-    /// Lists every setting, also those that have their default.
+    /// Lists all settings, including those left at their defaults.
     ///
     /// # Errors
-    /// A path is not UTF-8.
+    /// Fails if a path is not valid UTF-8.
     pub fn settings(&self) -> Result<Settings, ConfigError> {
         let table = Table::try_from(self).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
         let mut values =
@@ -49,7 +49,7 @@ impl ClusterConfig {
     }
 }
 
-/// The settings as a file that can serve as `cluster.toml`. A comment after each setting has its origin.
+/// Formats the settings as a valid `cluster.toml`, with each setting's origin in a trailing comment.
 pub fn as_file(settings: &Settings) -> String {
     let (mut text, mut is_among_nodes) = (String::new(), false);
     for (key, Setting { value, origin }) in settings {
@@ -63,7 +63,7 @@ pub fn as_file(settings: &Settings) -> String {
             Some(value) => format!("{key} = {value}"),
             None => format!("# {key} is not set"),
         };
-        // The path of a file may contain a line end, which would end the comment.
+        // A file path may contain a newline, which would terminate the comment.
         let origin = origin.replace(char::is_control, "?");
         let _ = writeln!(text, "{setting:<44} # {origin}");
     }

@@ -1,5 +1,6 @@
-//! The configuration of a cluster: its nodes, the value and origin of each setting, and the nodes' secrets. What all command lines share is
-//! here as well: `--version`, `~` in paths, and the width of the terminal.
+//! Cluster configuration: nodes, settings and their origins, and node secrets.
+//!
+//! Also contains helpers shared by the CLIs: `--version`, tilde expansion and terminal width.
 
 mod cluster_version;
 pub mod env;

@@ -1,22 +1,22 @@
-//! The origins of settings: a file, a flag or a variable.
+//! Tracks the origin of each setting: a file, a flag or an environment variable.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-/// The origin of a setting that nothing has set.
+/// The origin reported for a setting left at its default.
 pub const DEFAULT: &str = "default";
 
-/// The origin of each setting that does not have its default. The keys are those of the file, such as `jobs.workers`; `nodes` is the list
-/// of nodes, and `nodes.2` the entry of node 2.
+/// The origins of all explicitly set settings. Keys match the configuration file, such as `jobs.workers`. `nodes` is
+/// the node list, and `nodes.2` is the entry for node 2.
 #[derive(Clone, Debug, Default)]
 pub struct Origins {
     by_key: BTreeMap<String, String>,
     file: Option<PathBuf>,
 }
 
-/// Settings are the same whichever file was read, as long as nothing in it has set them.
+/// Ignores the path of the loaded file, so a file that sets nothing is equivalent to the defaults.
 impl PartialEq for Origins {
     fn eq(&self, other: &Origins) -> bool {
         self.by_key == other.by_key
@@ -24,7 +24,7 @@ impl PartialEq for Origins {
 }
 
 impl Origins {
-    /// Notes the file as the origin of every setting in it.
+    /// Records `path` as the origin of every setting in the file.
     pub(super) fn of_file(path: &Path, file: &Table) -> Origins {
         let mut origins = Origins { file: Some(path.to_owned()), ..Origins::default() };
         for (name, value) in file {
@@ -38,17 +38,17 @@ impl Origins {
         origins
     }
 
-    /// Notes the origin of a setting: a file, a flag or a variable.
+    /// Records the origin of a setting: a file, a flag or an environment variable.
     pub fn note(&mut self, key: &str, origin: impl ToString) {
         self.by_key.insert(key.to_owned(), origin.to_string());
     }
 
-    /// The configuration file that was read.
+    /// Returns the path of the loaded configuration file, if any.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 
-    /// The origin of a setting. A node without an origin of its own has that of the list `nodes`.
+    /// Returns the origin of a setting. A node entry falls back to the origin of the `nodes` list.
     pub fn of(&self, key: &str) -> &str {
         let list = key.split('.').next().unwrap_or_default();
         self.by_key.get(key).or_else(|| self.by_key.get(list)).map_or(DEFAULT, String::as_str)

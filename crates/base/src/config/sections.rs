@@ -1,4 +1,4 @@
-//! The settings of most sections of the configuration, with their defaults. `config/cluster.toml` lists the same defaults.
+//! Configuration sections and their defaults. `config/cluster.toml` lists the same defaults.
 
 use std::path::PathBuf;
 
@@ -7,46 +7,49 @@ use serde::{Deserialize, Serialize};
 use crate::id::NodeId;
 use crate::protocol::kv::{KEY_LIMIT_BYTES, VALUE_LIMIT_BYTES};
 
-/// The section `[election]`.
+/// The `[election]` section.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ElectionNumbers {
     /// `bully` or `raft`.
     pub strategy: StrategyName,
-    /// Time between two heartbeats to each peer, in milliseconds.
+    /// Interval between heartbeats to each peer, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Silence after which a node is suspected, in milliseconds.
+    /// Failure detector timeout: a node is suspected after this long without a message, in milliseconds.
     pub suspicion_ms: u64,
-    /// Time between two ticks of the cores, in milliseconds.
+    /// Tick interval of the core state machines, in milliseconds.
     pub tick_ms: u64,
-    /// Time between two Raft heartbeats, in milliseconds. A heartbeat must be answered within this time, so it must be longer than a round
-    /// trip between nodes.
+    /// Raft heartbeat interval, in milliseconds. It is also the heartbeat response timeout, so it must exceed the
+    /// round-trip time between nodes.
     pub raft_heartbeat_ms: u64,
-    /// The shortest time in which Raft's own elections find a leader, in milliseconds.
+    /// Minimum Raft election timeout, in milliseconds.
     pub raft_election_min_ms: u64,
-    /// The longest time in which Raft's own elections find a leader, in milliseconds. Half of it is the voters' lease.
+    /// Maximum Raft election timeout, in milliseconds. The voters' leader lease is half of this value.
     pub raft_election_max_ms: u64,
-    /// How long the caller of a round waits for answers, in milliseconds.
+    /// Timeout for the responses in an election round, in milliseconds.
     pub round_timeout_ms: u64,
-    /// How long a nominee may take to win before it is passed over, in milliseconds.
+    /// Timeout for a nominee to win before it is skipped, in milliseconds.
     pub nominee_timeout_ms: u64,
-    /// Least time between two campaigns of one node in one vacancy, in milliseconds.
+    /// Minimum backoff between a node's campaigns during one vacancy, in milliseconds.
     pub back_off_ms: u64,
-    /// Time without a confirmed leader after which Raft's own elections are switched on, in milliseconds.
+    /// Dead-man switch timeout: native Raft elections are enabled after this long without a confirmed leader, in
+    /// milliseconds.
     pub dead_man_ms: u64,
-    /// The nodes that should lead, the most preferred first. Nodes that are not listed come after them. If the list is empty, load decides.
+    /// Preferred coordinators, in priority order. Unlisted nodes rank last. If the list is empty, nodes are ranked by
+    /// load.
     pub prefer: Vec<NodeId>,
-    /// How much less loaded another node must be for a live coordinator to hand over to it, in jobs per worker.
+    /// Minimum load difference that triggers a leadership transfer from a live coordinator, in jobs per worker.
     pub hand_over_margin: f64,
-    /// The load that the coordinator's own work causes, in jobs per worker. That work moves to the new coordinator, so it is subtracted
-    /// from the load of the present one before the two are compared.
+    /// Load attributed to the coordinator role, in jobs per worker. It moves with the role, so it is subtracted from
+    /// the current coordinator's load before the comparison.
     pub hand_over_cost: f64,
-    /// How long the other node must have been less loaded without a break before the coordinator hands over, in seconds. For a preferred
-    /// node: how long it must have been ready.
+    /// How long another node must remain continuously less loaded before a leadership transfer, in seconds. For a
+    /// preferred node, how long it must have been ready.
     pub hand_over_hold_s: f64,
-    /// How long a coordinator stays at least after an election or a hand-over, in seconds.
+    /// Minimum coordinator tenure after an election or leadership transfer, in seconds.
     pub hand_over_cooldown_s: f64,
-    /// How long the coordinator's disk may work without finishing a sync before the coordinator hands over, in milliseconds.
+    /// Disk stall timeout: the coordinator transfers leadership if its disk is busy this long without completing an
+    /// fsync, in milliseconds.
     pub disk_stall_ms: u64,
 }
 
@@ -74,31 +77,30 @@ impl Default for ElectionNumbers {
     }
 }
 
-/// The name of an election strategy in the file and on the command line.
+/// An election strategy, as named in the configuration file and on the command line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum StrategyName {
-    /// Load-based Bully nominates, Raft confirms.
+    /// Load-based Bully nominates a candidate, and Raft confirms it.
     #[default]
     Bully,
-    /// Raft's own randomised timeouts.
+    /// Standard Raft elections with randomized timeouts.
     Raft,
 }
 
-/// The section `[log]`: when a snapshot replaces the ledger's log, and how much of the log is kept. docs/configuration.md says how much
-/// disk space this takes.
+/// The `[log]` section: snapshot triggers and log retention. See docs/configuration.md for the resulting disk usage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogNumbers {
-    /// Entries after which a snapshot is made, once the log is as large as all replicated state.
+    /// Number of entries that triggers a snapshot, provided the log is at least as large as the replicated state.
     pub snapshot_entries: u64,
-    /// Size of the log after which a snapshot is made, in mebibytes, under the same condition.
+    /// Log size that triggers a snapshot under the same condition, in MiB.
     pub snapshot_mib: u64,
-    /// Time after which a snapshot is made if anything was written since the last one, in seconds.
+    /// Snapshot interval, in seconds. Applies only if there were writes since the last snapshot.
     pub snapshot_s: f64,
-    /// How many entries the log keeps after a snapshot has them, for nodes that were away briefly.
+    /// Number of entries retained after a snapshot, so that briefly unreachable nodes can catch up from the log.
     pub keep_entries: u64,
-    /// How much disk these entries may take, in mebibytes.
+    /// Maximum size of the retained entries, in MiB.
     pub keep_mib: u64,
 }
 
@@ -108,23 +110,23 @@ impl Default for LogNumbers {
     }
 }
 
-/// The section `[jobs]`, which is about image jobs.
+/// The `[jobs]` section: image job processing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobNumbers {
-    /// Image workers; 0 means one per core.
+    /// Number of image workers. 0 means one per core.
     pub workers: u32,
-    /// Jobs that may wait per worker; beyond that the node answers Busy.
+    /// Maximum queued jobs per worker. Further jobs are rejected with `Busy`.
     pub waiting_per_worker: u32,
-    /// The least time that every job takes, in milliseconds, to simulate longer work. With 0 a job takes only as long as its work.
+    /// Minimum duration of every job, in milliseconds, to simulate heavier work. 0 disables the delay.
     pub simulated_delay_ms: u64,
-    /// Simulated load that is added to the node's own, in jobs per worker.
+    /// Simulated load added to the node's measured load, in jobs per worker.
     pub simulated_load: f64,
-    /// How long a node that was told to stop may go on to finish its jobs, in seconds.
+    /// Grace period for finishing jobs during shutdown, in seconds.
     pub finish_s: f64,
-    /// Memory for the answers that are kept for repeated request ids, in mebibytes.
+    /// Size of the response cache that deduplicates repeated request IDs, in MiB.
     pub repeats_mib: u64,
-    /// A picture file of your own in place of the Access Denied banner.
+    /// Path to a custom cover image that replaces the Access Denied banner.
     pub cover: Option<PathBuf>,
 }
 
@@ -142,19 +144,19 @@ impl Default for JobNumbers {
     }
 }
 
-/// The section `[failures]`, which is about simulated failures.
+/// The `[failures]` section: simulated failures.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FailureNumbers {
     /// Whether nodes fail at random.
     pub random: bool,
-    /// How often a node decides at random whether to fail, in seconds.
+    /// Interval between random failure decisions, in seconds.
     pub every_s: f64,
-    /// Probability of a failure at each such decision.
+    /// Probability of failing at each decision.
     pub probability: f64,
-    /// Shortest failure, in seconds.
+    /// Minimum failure duration, in seconds.
     pub min_s: f64,
-    /// Longest failure, in seconds.
+    /// Maximum failure duration, in seconds.
     pub max_s: f64,
 }
 
@@ -164,13 +166,13 @@ impl Default for FailureNumbers {
     }
 }
 
-/// The section `[recovery]`, which is about nodes that rejoin after a failure or a start.
+/// The `[recovery]` section: rejoining the cluster after a failure or startup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecoveryNumbers {
-    /// How long a `StateSync` may go unanswered before the next peer is asked, in milliseconds.
+    /// Timeout for a `StateSync` response before trying the next peer, in milliseconds.
     pub answer_limit_ms: u64,
-    /// Time without a coordinator after which a node takes jobs although it is not in sync, in milliseconds.
+    /// Time without a coordinator after which an unsynchronized node starts accepting jobs, in milliseconds.
     pub jobs_only_after_ms: u64,
 }
 
@@ -180,49 +182,49 @@ impl Default for RecoveryNumbers {
     }
 }
 
-/// The section `[links]`, which is about links to pictures.
+/// The `[links]` section: share links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LinkNumbers {
-    /// Where others reach the port for links of the nodes, as in `https://photos.example.org`.
+    /// Public base URL of the nodes' share link port, e.g. `https://photos.example.org`.
     pub address: Option<String>,
 }
 
-/// The section `[limits]`: how much the nodes accept.
+/// The `[limits]` section: size and resource limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitNumbers {
-    /// Largest original, in mebibytes.
+    /// Maximum size of an original image, in MiB.
     pub original_mib: u64,
-    /// Largest sealed file, in mebibytes.
+    /// Maximum size of a sealed file, in MiB.
     pub sealed_mib: u64,
-    /// Most pixels of an image, in millions.
+    /// Maximum image area, in megapixels.
     pub megapixels: u64,
-    /// Longest side of an image, in pixels.
+    /// Maximum image width or height, in pixels.
     pub side: u32,
-    /// Largest ledger, in mebibytes. It counts keys and values, 128 bytes more for each key, users, and images.
+    /// Maximum ledger size, in MiB. Counts keys and values, 128 bytes of overhead per key, users and images.
     pub ledger_mib: u64,
-    /// Memory for pictures that are decoded at the same time, in mebibytes. One that needs more is decoded alone.
+    /// Memory budget for concurrent image decoding, in MiB. An image that exceeds it is decoded exclusively.
     pub decode_memory_mib: u64,
-    /// Memory for images, in mebibytes. An image counts from its first received byte until the caller has taken the last byte of the
-    /// answer.
+    /// Memory budget for in-flight images, in MiB. An image counts from its first received byte until the client has
+    /// read the entire response.
     pub transfer_memory_mib: u64,
-    /// Longest key of the key-value store, in bytes.
+    /// Maximum key length in the key-value store, in bytes.
     pub key_bytes: u32,
-    /// Largest value of the key-value store, in kibibytes.
+    /// Maximum value size in the key-value store, in KiB.
     pub value_kib: u32,
-    /// How much the cluster keeps for one user, in mebibytes. With 0 it keeps no pictures.
+    /// Blob storage quota per user, in MiB. 0 disables blob storage.
     pub kept_user_mib: u64,
-    /// Room on the disk that kept pictures leave to the log, in mebibytes.
+    /// Free disk space that blob storage must leave for the log, in MiB.
     pub kept_free_mib: u64,
-    /// Writes that may wait at the leader for the next entry of the log; beyond that it answers Overloaded. 0 means
-    /// [`Self::WAITING_WRITES_PER_CORE`].
+    /// Maximum writes queued at the leader for the next log entry. Further writes are rejected with `Overloaded`. 0
+    /// means [`Self::WAITING_WRITES_PER_CORE`] per core.
     pub waiting_writes: u32,
 }
 
 impl LimitNumbers {
-    /// How many writes may wait for each core by default. On two cores, with ten times as many requests at once, a refusal then arrives
-    /// within 50 ms (`benches/overload.rs`).
+    /// Default write queue capacity per core. On two cores with ten times as many concurrent requests, rejections
+    /// arrive within 50 ms (`benches/overload.rs`).
     pub const WAITING_WRITES_PER_CORE: u32 = 32;
 }
 

@@ -44,8 +44,8 @@ fn numbers_out_of_range_are_refused_with_their_key() {
     }
 }
 
-/// Each key whose name ends in `_ms` has a lower and an upper bound, and a refusal names the key. The keys come from the default
-/// configuration, so the test covers new ones too.
+/// Every `_ms` key has a lower and an upper bound, and the error names the key. Keys are taken from the default
+/// configuration, so new ones are covered automatically.
 #[test]
 fn times_out_of_range_are_refused_with_their_key() {
     let all = toml::Value::try_from(ClusterConfig::default()).unwrap();
@@ -64,7 +64,7 @@ fn times_out_of_range_are_refused_with_their_key() {
     parse("[jobs]\nsimulated_delay_ms = 0\n").unwrap();
 }
 
-/// The configured nodes become the first members of the cluster, so the limit of members holds for them.
+/// The configured nodes form the initial membership, so the member limit applies to them.
 #[test]
 fn more_nodes_than_the_member_limit_are_refused() {
     let nodes = |count: u16| {
@@ -89,7 +89,7 @@ fn http_needs_tls_and_a_token_off_loopback() {
         (HttpTls::Auto, &named, true, true),
         (HttpTls::Auto, &anywhere, true, true),
         (HttpTls::Always, &here, true, true),
-        // Behind a proxy every call seems to come from loopback.
+        // Behind a proxy, every request appears to come from loopback.
         (HttpTls::Never, &here, false, true),
         (HttpTls::Never, &elsewhere, false, true),
     ] {
@@ -107,7 +107,7 @@ fn an_unknown_key_is_named_with_its_line() {
     assert!(error.contains("line 3") && error.contains("heartbeet_ms"), "{error}");
 }
 
-/// Many of these lines look right on the screen, so the message must say what is wrong in them.
+/// Many of these lines look correct on screen, so the error must explain the problem.
 #[test]
 fn syntax_mistakes_are_explained_with_their_line() {
     for (line, words) in [
@@ -166,7 +166,8 @@ fn contradicting_values_are_refused() {
     assert!(parse(twice).unwrap_err().to_string().contains("stands twice"));
 }
 
-/// Two nodes with the same address, one address for both ports of a node, and `0.0.0.0` beside another address with the same port.
+/// Covers two nodes sharing an address, one node using the same address for both listeners, and `0.0.0.0` overlapping
+/// another address on the same port.
 #[test]
 fn overlapping_addresses_are_refused() {
     let node =
@@ -175,7 +176,7 @@ fn overlapping_addresses_are_refused() {
         (node(1, "127.0.0.1:1", "127.0.0.1:2") + &node(2, "127.0.0.1:3", "127.0.0.1:2"), "127.0.0.1:2 of node 2"),
         (node(1, "127.0.0.1:1", "127.0.0.1:1"), "127.0.0.1:1 of node 1"),
         (node(1, "0.0.0.0:1", "127.0.0.1:1"), "http 0.0.0.0:1 and peer 127.0.0.1:1 of node 1 overlap"),
-        // A node without `peer` listens for other nodes at the HTTP port + 1000.
+        // Without `peer`, the peer port defaults to the HTTP port + 1000.
         (
             "[[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\n".to_owned() + &node(2, "127.0.0.1:1001", "127.0.0.1:9"),
             "127.0.0.1:1001",

@@ -1,27 +1,27 @@
-//! Decodes text files that people have edited, with any editor and on any system.
+//! Decodes user-edited text files, tolerating the encodings and line endings of common editors.
 
 use encoding_rs::UTF_8;
 use thiserror::Error;
 
-/// A file that is neither UTF-8, nor UTF-16 with a byte-order mark.
+/// The file is neither UTF-8 nor UTF-16 with a byte-order mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("line {line} is not UTF-8: save the file in that encoding")]
 pub struct NotText {
     line: usize,
 }
 
-/// Returns the text of a file, without a byte-order mark and without the line ends after the last line. The file is UTF-8, or UTF-16 with a
-/// byte-order mark, as Windows writes it.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark as written by Windows tools. Strips the byte-order mark and trailing
+/// newlines.
 ///
 /// # Errors
-/// [`NotText`].
+/// Returns [`NotText`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let (text, _, has_errors) = UTF_8.decode(bytes);
     if has_errors {
         let good = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
         return Err(NotText { line: good.matches('\n').count() + 1 });
     }
-    // Old Macs ended a line with a carriage return alone.
+    // Classic Mac OS uses a bare carriage return as the line ending.
     let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -1,4 +1,5 @@
-//! Replaces `~` in paths that no shell has expanded: in files, in variables, and in `--data=~/cloud`.
+//! Tilde expansion for paths that the shell does not expand: in files, in environment variables and in
+//! `--data=~/cloud`.
 
 use std::any::TypeId;
 use std::ffi::OsStr;
@@ -9,9 +10,9 @@ use clap::{Arg, ArgMatches, Command, Parser};
 
 use super::version::with_build;
 
-/// The path with the home directory in place of a leading `~`.
+/// Replaces a leading `~` with the home directory.
 pub fn from_home(path: PathBuf) -> PathBuf {
-    // Earlier releases took `~` for the name of a directory. Data in such a directory is still found.
+    // Earlier releases treated `~` as a literal directory name. Keep using such a directory if it exists.
     let below_home = path.strip_prefix("~").ok().filter(|_| !path.exists());
     match (below_home, std::env::home_dir()) {
         (Some(rest), Some(home)) => home.join(rest),
@@ -19,20 +20,20 @@ pub fn from_home(path: PathBuf) -> PathBuf {
     }
 }
 
-/// The arguments of this program, with the home directory in place of `~` in every path.
+/// Parses the command-line arguments, expanding `~` in every path.
 pub fn parse_arguments<A: Parser>() -> A {
     parse_as(A::command()).0
 }
 
-/// Like [`parse_arguments`], for a command that was changed after `A` had defined it. Also returns the matches, which say where each
-/// argument comes from.
+/// Like [`parse_arguments`], for a customized version of `A`'s command. Also returns the matches, which record the
+/// source of each argument.
 pub fn parse_as<A: Parser>(command: Command) -> (A, ArgMatches) {
     let matches = with_build(with_home(command)).get_matches();
     let arguments = A::from_arg_matches(&matches);
     (arguments.unwrap_or_else(|error| error.format(&mut A::command()).exit()), matches)
 }
 
-/// Makes every path of the command line go through [`from_home`]. An empty environment variable counts as unset.
+/// Applies [`from_home`] to every path argument, and treats empty environment variables as unset.
 pub fn with_home(command: Command) -> Command {
     let is_path = |argument: &Arg| argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
     let is_empty = |variable: &OsStr| std::env::var_os(variable).is_some_and(|value| value.is_empty());

@@ -1,8 +1,9 @@
-//! Error messages for configuration files: one line that says where the fault is, what is wrong, and what to write instead.
+//! Formats configuration file errors with the line number, the problem and a suggested fix.
 
 use toml::de::Error;
 
-/// The message for a syntax error. It also finds wrong characters that look right on the screen, such as typographic quotation marks.
+/// Formats a syntax error. Also detects invalid characters that look correct on screen, such as typographic quotation
+/// marks.
 pub fn syntax_error_message(text: &str, error: &Error) -> String {
     let (line, number) = line(text, error);
     let without_comment = line.split('#').next().unwrap_or_default();
@@ -25,7 +26,7 @@ pub fn syntax_error_message(text: &str, error: &Error) -> String {
     format!("line {number}: {}", advice.or_else(|| advice_for_value(without_comment)).unwrap_or_else(|| message(error)))
 }
 
-/// The message for valid TOML with an unknown key, or with a value that the key cannot have.
+/// Formats the error for well-formed TOML that has an unknown key or an invalid value.
 pub fn value_error_message(text: &str, error: &Error) -> String {
     let (line, number) = line(text, error);
     let without_comment = line.split('#').next().unwrap_or_default();
@@ -46,19 +47,20 @@ pub fn value_error_message(text: &str, error: &Error) -> String {
     format!("line {number}: {}", advice.unwrap_or_else(|| message(error)))
 }
 
-/// The line in which the error is, and the number of that line.
+/// Returns the line that contains the error, and its line number.
 fn line<'a>(text: &'a str, error: &Error) -> (&'a str, usize) {
     let before = &text[..error.span().map_or(0, |span| span.start.min(text.len()))];
     let start = before.rfind('\n').map_or(0, |end| end + 1);
     (text[start..].lines().next().unwrap_or_default(), before.matches('\n').count() + 1)
 }
 
-/// The parser's own message, which may have several lines, in one line.
+/// Returns the parser's message, joined into a single line.
 fn message(error: &Error) -> String {
     error.message().replace('\n', " ")
 }
 
-/// What to write instead of a number such as `60s` or `7,000`, or of text without quotation marks. None for any other value.
+/// Suggests a fix for a malformed number such as `60s` or `7,000`, or for an unquoted string. Returns `None` for any
+/// other value.
 fn advice_for_value(line: &str) -> Option<String> {
     let (key, value) = line.split_once('=')?;
     let (key, value) = (key.trim(), value.trim());

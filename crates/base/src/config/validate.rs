@@ -1,4 +1,4 @@
-//! Checks the range of each setting, and the relations between settings, when the configuration is loaded.
+//! Validates setting ranges and cross-setting constraints when the configuration is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -11,30 +11,30 @@ use crate::protocol::kv::{MOST_KEY_BYTES, MOST_VALUE_BYTES};
 use crate::protocol::membership::{MEMBERS_LIMIT, Place};
 use crate::protocol::state_sync::FailCommand;
 
-/// The highest value of a setting in mebibytes: 1 TiB.
+/// Upper bound for settings in mebibytes (1 TiB).
 const MOST_MIB: u64 = 1 << 20;
 
-/// The highest value of `limits.ledger_mib`. A snapshot has at most 1 GiB, and must hold the ledger together with the answers that it keeps
-/// for repeated requests.
+/// Upper bound for `limits.ledger_mib`. A snapshot is limited to 1 GiB and must hold both the ledger and its
+/// deduplication table.
 const MOST_LEDGER_MIB: u64 = 768;
 
-/// The highest value of a setting in jobs per worker.
+/// Upper bound for settings in jobs per worker.
 const MOST_LOAD: f64 = 1e6;
 
-/// The highest value of a setting in milliseconds: an hour.
+/// Upper bound for settings in milliseconds (one hour).
 pub(super) const MOST_MS: u64 = 3_600_000;
 
-/// The highest value of `http.upload_s`: an hour.
+/// Upper bound for `http.upload_s` (one hour).
 const MOST_UPLOAD_SECONDS: f64 = 3600.0;
 
-/// The highest value of any other setting in seconds: a year.
+/// Upper bound for all other settings in seconds (one year).
 const MOST_SECONDS: f64 = 31_536_000.0;
 
 impl ClusterConfig {
-    /// Checks each value, and the relations between them.
+    /// Validates each setting and the constraints between settings.
     ///
     /// # Errors
-    /// [`ConfigError::Contradiction`] with the value that is out of range, or with the values that contradict one another.
+    /// Returns [`ConfigError::Contradiction`], naming the out-of-range or conflicting values.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check_nodes(&self.nodes)?;
         check_milliseconds(self)?;
@@ -51,7 +51,7 @@ impl ClusterConfig {
     }
 }
 
-/// Checks that links begin with an address that a browser opens.
+/// Checks that the base URL for share links is an HTTP or HTTPS URL.
 fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
     let is_one = |address: &str| {
         let host = address.strip_prefix("https://").or(address.strip_prefix("http://"));
@@ -65,7 +65,7 @@ fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
     }
 }
 
-/// Checks that all nodes have different ids and addresses, and that there are not too many nodes.
+/// Checks the node count and that all node IDs and addresses are unique.
 fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     if nodes.is_empty() {
         return wrong("it lists no node; add [[nodes]] with id and http");
@@ -98,8 +98,8 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
                 ));
             }
         }
-        // `0.0.0.0` includes every address of its machine, so with the same port it overlaps the node's other address. Different nodes may
-        // use it with the same port, because they may be on different machines.
+        // `0.0.0.0` covers every local address, so it conflicts with the node's other address on the same port.
+        // Different nodes may share it, because they may run on different machines.
         if http.port() == peer.port() && (http.is_unspecified() || peer.is_unspecified()) {
             return wrong(format!("http {http} and peer {peer} of node {id} overlap: give them different ports"));
         }
@@ -107,7 +107,7 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The lower bounds make sure that something happens at all. The upper bounds make sure that sums and products do not overflow.
+/// Checks the millisecond settings. The lower bounds ensure progress; the upper bounds prevent arithmetic overflow.
 fn check_milliseconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     let ClusterConfig { election, jobs, recovery, .. } = config;
     in_range("election.heartbeat_ms", election.heartbeat_ms, 1..=MOST_MS)?;
@@ -120,14 +120,14 @@ fn check_milliseconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     in_range("election.nominee_timeout_ms", election.nominee_timeout_ms, 1..=MOST_MS)?;
     in_range("election.back_off_ms", election.back_off_ms, 1..=MOST_MS)?;
     in_range("election.dead_man_ms", election.dead_man_ms, 1..=MOST_MS)?;
-    // A sync may take 50 ms on a healthy disk.
+    // An fsync can take 50 ms on a healthy disk.
     in_range("election.disk_stall_ms", election.disk_stall_ms, 50..=MOST_MS)?;
     in_range("jobs.simulated_delay_ms", jobs.simulated_delay_ms, 0..=MOST_MS)?;
     in_range("recovery.answer_limit_ms", recovery.answer_limit_ms, 1..=MOST_MS)?;
     in_range("recovery.jobs_only_after_ms", recovery.jobs_only_after_ms, 1..=MOST_MS)
 }
 
-/// Checks that one late heartbeat is not taken for silence, neither by the election nor by Raft.
+/// Checks that a single late heartbeat cannot trigger a timeout in either the election or Raft.
 fn check_timeouts(election: &ElectionNumbers) -> Result<(), ConfigError> {
     let ElectionNumbers { heartbeat_ms, suspicion_ms, raft_heartbeat_ms, .. } = *election;
     if suspicion_ms < 3 * heartbeat_ms {
@@ -149,7 +149,7 @@ fn check_timeouts(election: &ElectionNumbers) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Checks that `election.prefer` names only nodes of the cluster, each once, and that the strategy uses it.
+/// Checks that `election.prefer` lists only configured nodes, without duplicates, and that the strategy supports it.
 fn check_preferred(election: &ElectionNumbers, nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     let mut seen = BTreeSet::new();
@@ -168,7 +168,7 @@ fn check_preferred(election: &ElectionNumbers, nodes: &[ConfiguredNode]) -> Resu
     Ok(())
 }
 
-/// Checks the conditions under which a live coordinator hands over.
+/// Checks the leadership transfer settings.
 fn check_hand_over(election: &ElectionNumbers) -> Result<(), ConfigError> {
     in_range("election.hand_over_margin", election.hand_over_margin, 0.0..=MOST_LOAD)?;
     in_range("election.hand_over_cost", election.hand_over_cost, 0.0..=MOST_LOAD)?;
@@ -182,7 +182,7 @@ fn check_hand_over(election: &ElectionNumbers) -> Result<(), ConfigError> {
 
 fn check_failures(failures: &FailureNumbers) -> Result<(), ConfigError> {
     let is_probability = (0.0..=1.0).contains(&failures.probability);
-    // Every comparison with a NaN is false, so a NaN is refused as well.
+    // Comparisons with NaN are false, so NaN is rejected too.
     let is_span = failures.every_s > 0.0 && failures.min_s > 0.0 && failures.max_s >= failures.min_s;
     let longest = FailCommand::LONGEST.as_secs_f64();
     if !is_probability || !is_span || failures.max_s > longest {
@@ -198,7 +198,7 @@ fn check_seconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     in_range("http.connection_s", config.http.connection_s, 1.0..=MOST_SECONDS)
 }
 
-/// The lower bounds make sure that the nodes can work at all. The upper bounds make sure that sums and products do not overflow.
+/// Checks sizes and counts. The lower bounds keep the nodes operable; the upper bounds prevent arithmetic overflow.
 fn check_sizes(config: &ClusterConfig) -> Result<(), ConfigError> {
     let ClusterConfig { log, jobs, limits, http, .. } = config;
     in_range("log.snapshot_entries", log.snapshot_entries, 1..=1_000_000)?;
@@ -223,7 +223,7 @@ fn check_sizes(config: &ClusterConfig) -> Result<(), ConfigError> {
     in_range("http.connections", http.connections, 16..=100_000)
 }
 
-/// Refuses a number that is out of range, with its key in the message. A NaN is in no range, so it is refused as well.
+/// Rejects a value that is out of range or NaN, naming `key` in the error.
 fn in_range<N: Display + PartialOrd>(key: &str, value: N, range: RangeInclusive<N>) -> Result<(), ConfigError> {
     if range.contains(&value) {
         return Ok(());

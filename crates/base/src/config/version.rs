@@ -1,11 +1,12 @@
-//! `--version`, which tells two builds of one release apart.
+//! Adds a build ID to `--version`, to distinguish builds of the same release.
 
 use std::fs::File;
 use std::io;
 
 use clap::Command;
 
-/// Adds the build to the version of the command line. It does so only if the version is asked for, because it must hash the whole program.
+/// Appends the build ID to the command's version, but only if the version was requested, because computing it hashes
+/// the entire binary.
 pub fn with_build(command: Command) -> Command {
     let is_asked = std::env::args_os().any(|argument| argument == "--version" || argument == "-V");
     match is_asked.then(build) {
@@ -14,7 +15,7 @@ pub fn with_build(command: Command) -> Command {
     }
 }
 
-/// The first digits of the BLAKE3-256 of the program.
+/// Returns the first hex digits of the binary's BLAKE3-256 hash.
 fn build() -> io::Result<String> {
     let mut hasher = blake3::Hasher::new();
     io::copy(&mut File::open(std::env::current_exe()?)?, &mut hasher)?;

@@ -1,7 +1,8 @@
-//! The second lock of pictures that the cluster keeps.
+//! Client-side encryption of blobs stored in the cluster.
 //!
-//! The first lock opens with the cluster's key, which lies beside each node's data. So a stolen disk would show every picture on it. The key
-//! of the second lock never reaches a node: the owner's program derives it, and seals it to each reader.
+//! A sealed image can be decrypted with the cluster key, which is stored next to each node's data, so a stolen disk
+//! would expose every image on it. Blobs therefore have a second encryption layer whose key never reaches a node: the
+//! owner's client derives it and seals it to each recipient.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::ZeroizeOnDrop;
@@ -9,23 +10,23 @@ use zeroize::ZeroizeOnDrop;
 use super::keys::UserSecret;
 use crate::protocol::blobs::FileHash;
 
-/// The key of the second lock of one file.
+/// The encryption key of one blob.
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]
 pub struct SecondKey(pub [u8; 32]);
 
 impl SecondKey {
-    /// How much longer a file is when it is locked.
+    /// Encryption overhead, in bytes.
     pub const MORE_BYTES: u64 = 16;
 
-    /// Derives the key for the file with this hash from its owner's secret. So a file that is shared again becomes the same kept file, and
-    /// counts once.
+    /// Derives the key from the owner's secret and the file's hash. Sharing the same file again thus yields the same
+    /// blob, which counts toward the quota only once.
     pub fn of(owner: &UserSecret, file: &FileHash) -> SecondKey {
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 second lock v1");
         hasher.update(&owner.to_bytes()).update(&file.0);
         SecondKey(*hasher.finalize().as_bytes())
     }
 
-    /// Locks the file.
+    /// Encrypts a file in place and appends the authentication tag.
     pub fn lock(&self, mut file: Vec<u8>) -> Vec<u8> {
         self.cipher()
             .seal_in_place_append_tag(nonce(), Aad::empty(), &mut file)
@@ -33,19 +34,20 @@ impl SecondKey {
         file
     }
 
-    /// Opens what was locked with this key. Returns `None` if it was not, or was altered.
+    /// Decrypts a blob. Returns `None` if the key is wrong or the blob was modified.
     pub fn open(&self, mut locked: Vec<u8>) -> Option<Vec<u8>> {
         let length = self.cipher().open_in_place(nonce(), Aad::empty(), &mut locked).ok()?.len();
         locked.truncate(length);
         Some(locked)
     }
 
-    /// The key of what lies beside the file and may change, while the file stays.
+    /// Derives the key for mutable metadata that accompanies the immutable blob.
     pub fn beside(&self) -> SecondKey {
         SecondKey(blake3::derive_key("image-cloud 2026 beside the file v1", &self.0))
     }
 
-    /// Locks one of several contents with the same key. The nonce stands in front. It follows from the content, so no two have the same.
+    /// Encrypts one of multiple messages under this key, and prepends the nonce. The nonce is derived from the content,
+    /// so distinct messages get distinct nonces.
     pub fn lock_one_of_several(&self, content: &[u8]) -> Vec<u8> {
         let of_nonce = blake3::derive_key("image-cloud 2026 nonce v1", &self.0);
         let hash = blake3::keyed_hash(&of_nonce, content);
@@ -58,7 +60,7 @@ impl SecondKey {
         [nonce, &locked].concat()
     }
 
-    /// Opens what [`lock_one_of_several`](Self::lock_one_of_several) has locked.
+    /// Decrypts the output of [`lock_one_of_several`](Self::lock_one_of_several).
     pub fn open_one_of_several(&self, locked: &[u8]) -> Option<Vec<u8>> {
         let (nonce, content) = locked.split_at_checked(NONCE_LEN)?;
         let mut content = content.to_vec();
@@ -73,7 +75,7 @@ impl SecondKey {
     }
 }
 
-/// For files the nonce is always the same, because their key locks one file only.
+/// A fixed nonce is safe for files, because each key encrypts only one file.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

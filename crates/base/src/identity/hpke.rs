@@ -1,8 +1,10 @@
-//! Seals data so that one reader alone can open it: HPKE in base mode (RFC 9180) with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and
-//! AES-256-GCM. The result is the encapsulated key (32 bytes), followed by the ciphertext with its tag (16 bytes).
+//! Public-key encryption to a single recipient: HPKE base mode (RFC 9180) with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256
+//! and AES-256-GCM.
 //!
-//! The implementation is that of rustls on aws-lc, which the programs contain anyway. Its X25519 takes a third of the time that the crate
-//! `hpke` needs, and it saves some twenty crates.
+//! The output is the encapsulated key (32 bytes), followed by the ciphertext and its tag (16 bytes).
+//!
+//! Uses rustls's aws-lc implementation, which the binaries already link. Its X25519 is three times as fast as the
+//! `hpke` crate's, and it avoids about twenty dependencies.
 
 use rustls::crypto::aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256 as SUITE;
 use rustls::crypto::hpke::{EncapsulatedSecret, Hpke, HpkePrivateKey, HpkePublicKey};
@@ -13,13 +15,13 @@ use super::keys::UserSecret;
 use crate::id::{ClusterId, ImageId, RequestId, UserId};
 use crate::protocol::user::PublicKey;
 
-/// Bytes of an encapsulated key.
+/// Length of an encapsulated key, in bytes.
 const ENCAPSULATED_BYTES: usize = 32;
 
-/// What sealed data is for. It can be opened only for the same purpose and the same ids.
+/// The context that a ciphertext is bound to. Opening requires the same variant and the same IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SealedFor {
-    /// The key of an image, sealed to the user who has spent a view.
+    /// An image's data key, sealed to the user who spent a view.
     Release {
         cluster: ClusterId,
         image: ImageId,
@@ -27,35 +29,35 @@ pub enum SealedFor {
         /// The request that spent the view.
         id: RequestId,
     },
-    /// The key of an image that a client has sealed itself. The client drew the key and seals it to the cluster.
+    /// The data key that a client generated to seal an image locally, sealed to the cluster.
     LocalSeal {
         cluster: ClusterId,
-        /// The owner.
+        /// The image's owner.
         user: UserId,
         id: RequestId,
     },
-    /// A lease, as it is stored on its user's disk.
+    /// A lease stored on the user's disk.
     Lease {
         cluster: ClusterId,
         image: ImageId,
-        /// The user who took the lease. Only this user can open it.
+        /// The lease holder, who is the only user able to open it.
         user: UserId,
     },
-    /// The name of a picture in a letter.
+    /// The image name in an inbox item.
     Letter {
         cluster: ClusterId,
         image: ImageId,
-        /// The reader of the letter.
+        /// The inbox item's recipient.
         user: UserId,
     },
-    /// The key of the second lock of a picture that the cluster keeps.
+    /// The blob key of an image stored in the cluster.
     SecondKey {
         cluster: ClusterId,
         image: ImageId,
-        /// The reader to whom the picture is offered.
+        /// The offer's recipient.
         user: UserId,
     },
-    /// What the owner of a link notes about it, for all computers of the owner.
+    /// The owner's private note about a share link, readable on all of the owner's devices.
     LinkNote { cluster: ClusterId, user: UserId },
 }
 
@@ -83,7 +85,7 @@ impl SealedFor {
     }
 }
 
-/// What a user gets for a view: the key that opens the image, and the type and name of the original.
+/// The data released for a view: the image's data key, and the original's media type and name.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Released {
     pub data_key: [u8; 32],
@@ -94,21 +96,22 @@ pub struct Released {
 }
 
 impl PublicKey {
-    /// Whether data can be sealed to this key. A weak key is refused, because anybody could compute the secret that it shares with the
-    /// sender.
+    /// Returns whether data can be sealed to this key. Weak keys are rejected, because anyone could compute the shared
+    /// secret.
     pub fn takes_seals(&self) -> bool {
         SUITE.setup_sealer(&[], &HpkePublicKey(self.0.to_vec())).is_ok()
     }
 }
 
-/// Seals `plain` to the owner of the key `to`. Returns `None` if that key is weak ([`PublicKey::takes_seals`]).
+/// Seals `plain` to the public key `to`. Returns `None` if the key is weak (see [`PublicKey::takes_seals`]).
 pub fn seal(plain: &[u8], to: &PublicKey, purpose: &SealedFor) -> Option<Vec<u8>> {
     let to = HpkePublicKey(to.0.to_vec());
     let (encapsulated, sealed) = SUITE.seal(purpose.info(), &purpose.associated(), plain, &to).ok()?;
     Some([encapsulated.0, sealed].concat())
 }
 
-/// Opens what was sealed to this user. Returns `None` if it was sealed to another reader or for another purpose, or was altered.
+/// Opens a ciphertext sealed to this user. Returns `None` if the recipient or context differs, or if the ciphertext was
+/// modified.
 pub fn open(sealed: &[u8], secret: &UserSecret, purpose: &SealedFor) -> Option<Vec<u8>> {
     open_with(sealed, secret.opening_key(), purpose)
 }
@@ -120,7 +123,7 @@ fn open_with(sealed: &[u8], secret: &[u8; 32], purpose: &SealedFor) -> Option<Ve
     SUITE.open(&encapsulated, purpose.info(), &purpose.associated(), sealed, &secret).ok()
 }
 
-/// The keys with which the cluster opens what is sealed to it. They are derived from the cluster key, so every node has them.
+/// The cluster's HPKE key pair. Every node derives it from the cluster key.
 pub struct ClusterReader {
     secret: [u8; 32],
     public: PublicKey,
@@ -138,12 +141,13 @@ impl ClusterReader {
         ClusterReader { secret, public: PublicKey::of_agreement(&secret) }
     }
 
-    /// The key to which anybody may seal data for the cluster.
+    /// Returns the public key for sealing data to the cluster.
     pub fn public(&self) -> PublicKey {
         self.public
     }
 
-    /// Opens what was sealed to the cluster. Returns `None` if it was sealed to another reader or for another purpose, or was altered.
+    /// Opens a ciphertext sealed to the cluster. Returns `None` if the recipient or context differs, or if the
+    /// ciphertext was modified.
     pub fn open(&self, sealed: &[u8], purpose: &SealedFor) -> Option<Vec<u8>> {
         open_with(sealed, &self.secret, purpose)
     }
@@ -187,7 +191,8 @@ mod tests {
         }
     }
 
-    /// This was sealed with another implementation of RFC 9180, the crate hpke 0.15. Both use the same suite, byte for byte.
+    /// The test vector was generated with the `hpke` crate (0.15), an independent RFC 9180 implementation, using the
+    /// same cipher suite.
     #[test]
     fn data_sealed_by_another_implementation_can_be_opened() {
         let sealed =

@@ -1,5 +1,5 @@
-//! A user's two secret keys: one signs (Ed25519, RFC 8032), the other opens what is sealed to the user (X25519, RFC 7748). One key for both
-//! uses would have no security proof, and no library supports it.
+//! A user's two private keys: Ed25519 (RFC 8032) for signing and X25519 (RFC 7748) for key agreement. Using one key for
+//! both has no security proof and no library support.
 
 use std::fmt;
 
@@ -9,13 +9,13 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use crate::protocol::user::{PublicKey, UserKeys};
 
-/// Bytes of a [`Signature`].
+/// Length of a [`Signature`], in bytes.
 pub const SIGNATURE_BYTES: usize = 64;
 
 /// An Ed25519 signature.
 pub type Signature = [u8; SIGNATURE_BYTES];
 
-/// The secret halves of a user's keys. Their debug form does not show them, and their memory is wiped when they are dropped.
+/// A user's private keys. Redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct UserSecret {
     signing: [u8; 32],
@@ -29,10 +29,10 @@ impl fmt::Debug for UserSecret {
 }
 
 impl UserSecret {
-    /// Bytes of the secret.
+    /// Length of the serialized secret, in bytes.
     pub const BYTES: usize = 64;
 
-    /// Makes the keys from these bytes, which must be random: 32 for the key that signs, 32 for the key that opens.
+    /// Creates the keys from random bytes: 32 for the signing key, followed by 32 for the agreement key.
     pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> UserSecret {
         let (mut signing, mut agreement) = ([0; 32], [0; 32]);
         signing.copy_from_slice(&bytes[..32]);
@@ -40,7 +40,7 @@ impl UserSecret {
         UserSecret { signing, agreement }
     }
 
-    /// The bytes of the secret, to be stored where only its owner can read them.
+    /// Serializes the secret. Store the result where only its owner can read it.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..32].copy_from_slice(&self.signing);
@@ -48,7 +48,7 @@ impl UserSecret {
         bytes
     }
 
-    /// The public halves.
+    /// Returns the corresponding public keys.
     pub fn public(&self) -> UserKeys {
         let mut signing = [0; 32];
         signing.copy_from_slice(self.pair().public_key().as_ref());
@@ -70,14 +70,14 @@ impl UserSecret {
 }
 
 impl PublicKey {
-    /// The public half of a secret X25519 key.
+    /// Derives the public key from an X25519 private key.
     pub(super) fn of_agreement(secret: &[u8; 32]) -> PublicKey {
         let secret = PrivateKey::from_private_key(&X25519, secret).expect("any 32 bytes are an X25519 key");
         let public = secret.compute_public_key().expect("an X25519 key has a public half");
         PublicKey(public.as_ref().try_into().expect("which has 32 bytes"))
     }
 
-    /// Whether the owner of this key has signed the message.
+    /// Returns whether `signature` is a valid signature of `message` under this key.
     pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
     }

@@ -1,5 +1,7 @@
-//! The keys of users, requests that are signed with them, and data that is sealed to a single reader. No I/O and no clock. Only sealing is
-//! random: it draws a fresh key each time.
+//! User keys, request signing, and public-key encryption to a single recipient.
+//!
+//! This module performs no I/O and reads no clock. Only sealing uses randomness, to generate an ephemeral key per
+//! message.
 
 mod blob_key;
 mod hpke;

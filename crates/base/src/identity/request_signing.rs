@@ -1,11 +1,11 @@
-//! Signed requests: the text that a user signs, and the headers that carry the signature.
+//! Request signing: the canonical message that a user signs, and the headers that carry the signature.
 //!
 //! ```text
 //! authorization: Image-Cloud user=USER,key=KEY,time=UNIX_MS,body=BLAKE3,signature=BASE64
 //! idempotency-key: REQUEST_ID
 //! ```
-//! The signature covers these lines, each ended by a line feed. A path that contains a line feed has no valid signature, because it could
-//! imitate the lines after it.
+//! The signature covers the following lines, each terminated by a line feed. A path that contains a line feed never
+//! verifies, because it could spoof the subsequent lines.
 //! ```text
 //! image-cloud request v1
 //! cluster=CLUSTER_ID
@@ -28,23 +28,23 @@ use super::keys::{SIGNATURE_BYTES, Signature, UserSecret};
 use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
 use crate::protocol::user::{BodyHash, Date, PublicKey};
 
-/// The scheme in the header.
+/// The `Authorization` scheme for signed requests.
 pub const SCHEME: &str = "Image-Cloud";
 
-/// Everything that a signature covers.
+/// The request fields covered by a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignedRequest<'a> {
     pub cluster: ClusterId,
     pub user: UserId,
-    /// The keys that sign.
+    /// ID of the signing key.
     pub key: UserKeyId,
     /// The HTTP method.
     pub method: &'a str,
-    /// Path and query, exactly as they are sent.
+    /// The path and query, exactly as sent.
     pub path: &'a str,
     /// BLAKE3-256 of the body.
     pub body: BodyHash,
-    /// When it was signed, by the signer's clock.
+    /// Signing time, according to the signer's clock.
     pub at: Date,
     pub id: RequestId,
 }
@@ -65,26 +65,26 @@ impl SignedRequest<'_> {
         Authorization { user, key, at, body, signature: secret.sign(&self.message()) }
     }
 
-    /// Whether the owner of the key `signing` has signed this request.
+    /// Returns whether `signature` is valid for this request under the given public key.
     pub fn is_signed_by(&self, signing: &PublicKey, signature: &Signature) -> bool {
         !self.path.contains('\n') && signing.has_signed(&self.message(), signature)
     }
 }
 
-/// The part of a signed request that is sent in its `Authorization` header.
+/// The contents of a signed request's `Authorization` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Authorization {
     pub user: UserId,
-    /// The keys that signed.
+    /// ID of the signing key.
     pub key: UserKeyId,
-    /// When it was signed.
+    /// Signing time.
     pub at: Date,
     /// BLAKE3-256 of the body.
     pub body: BodyHash,
     pub signature: Signature,
 }
 
-/// An `Authorization` header that is damaged, or of another form.
+/// The `Authorization` header is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the Authorization header is not of the form {SCHEME} user=…,key=…,time=…,body=…,signature=…: {why}")]
 pub struct AuthorizationError {
@@ -100,10 +100,7 @@ impl fmt::Display for Authorization {
 }
 
 impl Authorization {
-    /// Reads the parameters that follow the scheme in the header.
-    ///
-    /// # Errors
-    /// [`AuthorizationError`].
+    /// Parses the header parameters that follow the scheme.
     pub fn parse(parameters: &str) -> Result<Authorization, AuthorizationError> {
         let error = |why: &dyn fmt::Display| AuthorizationError { why: why.to_string() };
         let mut parts = parameters.split(',');
@@ -168,7 +165,7 @@ mod tests {
         assert!(!request.is_signed_by(&secret(2).public().signing, &signature));
     }
 
-    /// Clients of other developers sign this text, too, so it must not change.
+    /// Third-party clients sign the same message, so its format must not change.
     #[test]
     fn the_signed_text_is_the_documented_one() {
         let SignedRequest { cluster, user, key, body, .. } = request();

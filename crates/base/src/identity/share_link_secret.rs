@@ -1,4 +1,5 @@
-//! The secret of a link, and what follows from it. `http/link_page/script.js` derives the same in a browser.
+//! A share link's secret and the values derived from it. `http/share_page/script.js` implements the same derivation in
+//! the browser.
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
 use base64::Engine;
@@ -9,7 +10,7 @@ use super::blob_key::SecondKey;
 use crate::id::UserId;
 use crate::protocol::share_links::{LIST_PURPOSE, TOKEN_PURPOSE, link_id};
 
-/// The secret, which stands behind `#` in the link.
+/// The secret in a share link's URL fragment.
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]
 pub struct LinkSecret(pub [u8; 16]);
 
@@ -31,27 +32,27 @@ impl LinkSecret {
         key
     }
 
-    /// What shows a node which link it is.
+    /// Derives the bearer token that identifies the link to a node.
     pub fn token(&self) -> [u8; 32] {
         self.derive(TOKEN_PURPOSE)
     }
 
-    /// The id by which the cluster knows the link.
+    /// Derives the ID under which the cluster stores the link.
     pub fn id(&self) -> UserId {
         link_id(&self.token())
     }
 
-    /// The key of the link's list.
+    /// Derives the key that encrypts the link's image list.
     pub fn list_key(&self) -> SecondKey {
         SecondKey(self.derive(LIST_PURPOSE))
     }
 
-    /// The secret as it stands in the link.
+    /// Encodes the secret for the URL fragment.
     pub fn text(&self) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(self.0)
     }
 
-    /// Reads a secret as it stands in a link.
+    /// Parses a secret from a URL fragment.
     pub fn parse(text: &str) -> Option<LinkSecret> {
         Some(LinkSecret(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok()?))
     }

@@ -1,5 +1,5 @@
-//! A user's signing key in TLS. The user presents the raw public key (RFC 7250), without a certificate, because the ledger knows whose key
-//! it is.
+//! Adapts a user's signing key for TLS authentication. The user presents a raw public key (RFC 7250) rather than a
+//! certificate, because the ledger already maps keys to users.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl Signer for TlsKey {
 }
 
 impl UserSecret {
-    /// The key that a user presents in a TLS connection, and signs with.
+    /// Returns the TLS identity for this user: the raw public key and its signer.
     pub fn in_tls(&self) -> Arc<CertifiedKey> {
         let shown = CertificateDer::from(self.public().signing.in_tls().to_vec());
         Arc::new(CertifiedKey::new(vec![shown], Arc::new(TlsKey(self.clone()))))
@@ -43,7 +43,7 @@ impl UserSecret {
 }
 
 impl PublicKey {
-    /// The signing key in the form in which TLS sends it.
+    /// Encodes this signing key as a DER `SubjectPublicKeyInfo`, as sent in TLS.
     pub fn in_tls(&self) -> SubjectPublicKeyInfoDer<'static> {
         public_key_to_spki(&alg_id::ED25519, self.0)
     }

@@ -1,6 +1,6 @@
-//! The address of a node: a port, and an IP address or a host name.
+//! Node addresses: an IP address or hostname, and a port.
 
-// `core::net` has the address types without the sockets of `std::net`: this module does no I/O.
+// `core::net` provides the address types without sockets, which keeps this module free of I/O.
 use core::net::{Ipv4Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::fmt;
 use std::str::FromStr;
@@ -9,13 +9,13 @@ use rustls::pki_types::DnsName;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use thiserror::Error;
 
-/// `127.0.0.1:8001`, `[fd00::1]:8001` or `node-1.example:8001`. Two addresses are equal if they are written alike; where a name resolves to
-/// does not matter.
+/// An address such as `127.0.0.1:8001`, `[fd00::1]:8001` or `node-1.example:8001`. Equality is syntactic: hostnames are
+/// not resolved.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
     /// An IP address and a port.
     Ip(SocketAddr),
-    /// A host name in lower case, which is looked up for each connection, and a port.
+    /// A lowercase hostname, resolved on each connection, and a port.
     Name(String, u16),
 }
 
@@ -31,7 +31,7 @@ impl Address {
         }
     }
 
-    /// The same host with another port.
+    /// Returns the same host with a different port.
     pub fn with_port(&self, port: u16) -> Address {
         match self {
             Address::Ip(address) => Address::Ip(SocketAddr::new(address.ip(), port)),
@@ -39,7 +39,7 @@ impl Address {
         }
     }
 
-    /// The host without the port.
+    /// Returns the host without the port.
     pub fn host(&self) -> String {
         match self {
             Address::Ip(address) => address.ip().to_string(),
@@ -47,7 +47,8 @@ impl Address {
         }
     }
 
-    /// Returns the socket address if no resolver is needed for it. `localhost` is 127.0.0.1; any other name gives none.
+    /// Returns the socket address if it needs no DNS lookup. `localhost` maps to 127.0.0.1; other hostnames return
+    /// `None`.
     pub fn fixed(&self) -> Option<SocketAddr> {
         match self {
             Address::Ip(address) => Some(*address),
@@ -55,12 +56,13 @@ impl Address {
         }
     }
 
-    /// Whether the address is a loopback address. Of the names only `localhost` is one, since the others depend on a resolver.
+    /// Returns whether this is a loopback address. `localhost` is the only hostname that qualifies, because others
+    /// depend on DNS.
     pub fn is_loopback(&self) -> bool {
         self.fixed().is_some_and(|address| address.ip().is_loopback())
     }
 
-    /// Whether the address stands for all addresses of a machine: `0.0.0.0` or `[::]`.
+    /// Returns whether this is a wildcard address: `0.0.0.0` or `[::]`.
     pub fn is_unspecified(&self) -> bool {
         self.fixed().is_some_and(|address| address.ip().is_unspecified())
     }
@@ -88,7 +90,7 @@ impl FromStr for Address {
         if let Ok(address) = text.parse() {
             return Ok(Address::Ip(address));
         }
-        // Accepts the names that a certificate can contain. Only resolvers understand a dot at the end.
+        // Accept only names that are valid in a certificate. A trailing dot is meaningful only to resolvers.
         let is_name = |name: &str| DnsName::try_from(name).is_ok() && !name.ends_with('.');
         let parts = text.rsplit_once(':').filter(|(name, _)| is_name(name));
         let address = parts.and_then(|(name, port)| Some(Address::Name(name.to_ascii_lowercase(), port.parse().ok()?)));
@@ -96,7 +98,8 @@ impl FromStr for Address {
     }
 }
 
-/// The binary form. The first two variants have the same bytes as [`SocketAddr`], which is what the logs of earlier releases hold.
+/// The binary representation. The first two variants encode exactly like [`SocketAddr`], for compatibility with logs
+/// written by earlier releases.
 #[derive(Serialize, Deserialize)]
 enum Encoded {
     V4(SocketAddrV4),
@@ -140,7 +143,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Logs and snapshots of earlier releases have IP addresses in this encoding, which had no names.
+    /// Logs and snapshots from earlier releases, which did not support hostnames, use this encoding for IP addresses.
     #[test]
     fn ip_addresses_have_the_encoding_of_earlier_releases() {
         let v4 = vec![0, 10, 0, 0, 1, 251, 0x41, 0x1f];

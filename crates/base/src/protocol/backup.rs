@@ -1,11 +1,12 @@
-//! The format of a backup of the replicated state. The file and the HTTP answer that it comes from have the same bytes.
+//! The backup format for the replicated state. A backup file is byte-identical to the HTTP response it was downloaded
+//! from.
 //!
 //! ```text
-//! magic        8 bytes, the last one is the version
-//! length       of the description, in bytes (u32, big endian)
-//! description  JSON: whose state it is, of when, and what a cluster needs to go on with it; unknown fields are passed over
-//! state        as in a snapshot
-//! hash         BLAKE3-256 of all before it
+//! magic     8 bytes; the last one is the format version
+//! length    metadata length in bytes (u32, big-endian)
+//! metadata  JSON: source cluster, time, and details needed to restore; unknown fields are ignored
+//! state     encoded as in a snapshot
+//! hash      BLAKE3-256 of all preceding bytes
 //! ```
 
 use std::io::{self, BufWriter, Write};
@@ -18,68 +19,68 @@ use crate::protocol::codec::{self, SNAPSHOT_LIMIT_BYTES};
 use crate::protocol::membership::Place;
 use crate::units::format::count;
 
-/// Route of the backup.
+/// HTTP routes for backups.
 pub mod route {
-    /// `GET`: a backup, sent while it is being made.
+    /// `GET`: streams a backup as it is generated.
     pub const BACKUP: &str = "/api/v1/cluster/backup";
 }
 
 const MAGIC: [u8; 7] = *b"ICBACK\0";
-/// The version of everything around the state. The state itself names its level.
+/// Version of the container format. The state records its own cluster version.
 const VERSION: u8 = 1;
 const LENGTH_BYTES: usize = 4;
 const HASH_BYTES: usize = 32;
 
-/// Where the description begins.
+/// Byte offset of the metadata.
 const DESCRIPTION_AT: usize = MAGIC.len() + 1 + LENGTH_BYTES;
 
-/// The longest description in bytes: twice that of the largest cluster, with long host names and as many keys as a cluster remembers.
+/// Maximum metadata size, in bytes: twice what the largest cluster needs, with long hostnames and a full key ring.
 const DESCRIPTION_LIMIT: usize = 64 << 10;
 
-/// The largest backup in bytes.
+/// Maximum backup size, in bytes.
 pub const BACKUP_LIMIT_BYTES: usize = DESCRIPTION_AT + DESCRIPTION_LIMIT + SNAPSHOT_LIMIT_BYTES + HASH_BYTES;
 
-/// How many bytes are read or written at once.
+/// I/O chunk size, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The description at the beginning of a backup.
+/// The metadata at the start of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
     pub cluster: ClusterId,
-    /// Where the cluster's log ended when the backup was made.
+    /// The last log position at the time of the backup.
     pub position: LogPosition,
-    /// When the backup was made, in milliseconds since 1970.
+    /// Creation time, in Unix milliseconds.
     pub made_unix_ms: u64,
-    /// The cluster's keys that opened pictures at that time. A restored cluster needs them to open these pictures.
+    /// IDs of the cluster keys in use at the time. A restored cluster needs these keys to unseal existing images.
     pub keys: Vec<KeyId>,
-    /// The members at that time.
+    /// The membership at the time of the backup.
     pub members: Vec<FormerMember>,
-    /// How much the state holds.
+    /// Record counts of the state.
     pub amount: Amount,
 }
 
 /// A member at the time of the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerMember {
-    /// The node, and the incarnation of its data directory.
+    /// The node ID and incarnation.
     pub member: MemberId,
-    /// The addresses of the member.
+    /// The member's addresses.
     pub place: Place,
 }
 
-/// How many users, images and keys a replicated state has.
+/// The number of users, images and keys in the replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amount {
-    /// Users.
+    /// Number of users.
     pub users: u64,
-    /// Pictures whose views are counted.
+    /// Number of images with tracked views.
     pub images: u64,
-    /// Keys of the key-value store.
+    /// Number of keys in the key-value store.
     pub keys: u64,
 }
 
 impl Amount {
-    /// `2 users, 1 picture with counted views, 14 keys`.
+    /// Formats the counts, e.g. `2 users, 1 image with tracked views, 14 keys`.
     pub fn in_words(&self) -> String {
         format!(
             "{}, {}, {}",
@@ -90,7 +91,7 @@ impl Amount {
     }
 }
 
-/// Why a backup cannot be read.
+/// An error reading a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum BackupError {
     #[error("it is not a backup: `client backup` makes one")]
@@ -101,19 +102,16 @@ pub enum BackupError {
     Version(u8),
     #[error("it is damaged or cut off: use another copy")]
     Damaged,
-    /// The backup is undamaged, but this release does not know the format of its state.
+    /// The backup is intact, but this release does not support its state format.
     #[error("it was written by another release: use that one, or a newer one")]
     OtherRelease,
 }
 
-/// Writes a backup. The encoded state is never in memory as a whole.
-///
-/// # Errors
-/// `into` cannot be written.
+/// Streams a backup to a writer without buffering the entire encoded state.
 pub fn write<T: Serialize>(description: &Description, state: &T, into: impl Write) -> io::Result<()> {
     let description = serde_json::to_vec(description)?;
     let hashed = HashingWriter { into, hasher: blake3::Hasher::new() };
-    // The encoder writes a few bytes at a time.
+    // Buffer the encoder's many small writes.
     let mut buffered = BufWriter::with_capacity(PIECE_BYTES, hashed);
     buffered.write_all(&MAGIC)?;
     buffered.write_all(&[VERSION])?;
@@ -125,7 +123,7 @@ pub fn write<T: Serialize>(description: &Description, state: &T, into: impl Writ
     into.flush()
 }
 
-/// Passes bytes on, and hashes them.
+/// A writer adapter that hashes all bytes written.
 struct HashingWriter<W> {
     into: W,
     hasher: blake3::Hasher,
@@ -143,10 +141,7 @@ impl<W: Write> Write for HashingWriter<W> {
     }
 }
 
-/// Checks a whole backup, and returns its description and the encoded state.
-///
-/// # Errors
-/// [`BackupError`].
+/// Verifies a complete backup, and returns its metadata and encoded state.
 pub fn read(backup: &[u8]) -> Result<(Description, &[u8]), BackupError> {
     let mut check = Check::default();
     backup.chunks(PIECE_BYTES).for_each(|piece| check.take(piece));
@@ -154,17 +149,17 @@ pub fn read(backup: &[u8]) -> Result<(Description, &[u8]), BackupError> {
     Ok((description, &backup[state_at..backup.len() - HASH_BYTES]))
 }
 
-/// Checks a backup that comes in pieces, and keeps no more than its description.
+/// Verifies a backup incrementally, buffering only the metadata.
 #[derive(Default)]
 pub struct Check {
     beginning: Vec<u8>,
     hasher: blake3::Hasher,
-    /// The last bytes so far. They are not hashed yet, because they may be the hash itself.
+    /// The most recent bytes, not yet hashed because they may be the trailing checksum.
     last: Vec<u8>,
 }
 
 impl Check {
-    /// Takes the next piece of the backup.
+    /// Feeds the next chunk of the backup.
     pub fn take(&mut self, piece: &[u8]) {
         self.last.extend_from_slice(piece);
         let hashed = self.last.len().saturating_sub(HASH_BYTES);
@@ -174,10 +169,7 @@ impl Check {
         self.last.drain(..hashed);
     }
 
-    /// Checks the backup after its last piece. Returns the description, and where the state begins.
-    ///
-    /// # Errors
-    /// [`BackupError`].
+    /// Completes verification after the last chunk. Returns the metadata and the offset of the state.
     pub fn finish(self) -> Result<(Description, usize), BackupError> {
         let rest = self.beginning.strip_prefix(&MAGIC).ok_or(BackupError::Foreign)?;
         match rest.first() {
@@ -223,7 +215,7 @@ mod tests {
         let (read_again, bytes) = read(&backup).unwrap();
         assert_eq!((read_again, codec::decode_snapshot::<String>(bytes).unwrap()), (description.clone(), state));
 
-        // The check does not depend on how the backup is cut into pieces.
+        // Verification is independent of chunk boundaries.
         let mut check = Check::default();
         backup.chunks(7).for_each(|piece| check.take(piece));
         assert_eq!(check.finish().unwrap().0, description);

@@ -1,7 +1,8 @@
-//! Pictures that the cluster keeps for their readers, so that the owner may be away.
+//! Blobs: images stored in the cluster so that recipients can fetch them while the owner is offline.
 //!
-//! What is kept is the locked file, locked once more under a key that no node has (`identity/second_lock.rs`). The ledger says which files
-//! are to be kept: those of open offers. Each node has them in its directory `kept` (`node/kept/`).
+//! A blob is a sealed file, encrypted again with a key that no node has (`identity/blob_key.rs`). The ledger determines
+//! which blobs are retained: those referenced by open offers. Each node stores them in its "kept" directory (see
+//! `services/blobs/`).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,67 +10,68 @@ use utoipa::ToSchema;
 
 use crate::id::{KeyId, hexadecimal_id};
 
-/// How many bytes of a file one node asks another for at once.
+/// Chunk size for blob transfers between nodes, in bytes.
 pub const PIECE_BYTES: u64 = 128 << 10;
 
 hexadecimal_id!(
-    /// BLAKE3-256 of a locked file.
+    /// The BLAKE3-256 hash of an encrypted file.
     FileHash, 32, "the hash of a file", "^[0-9A-Fa-f]{64}$"
 );
 
-/// A file that the cluster keeps.
+/// A reference to a blob stored in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct KeptFile {
-    /// BLAKE3-256 of the file.
+    /// The blob's BLAKE3-256 hash.
     pub hash: FileHash,
-    /// Its size.
+    /// The blob's size in bytes.
     pub bytes: u64,
 }
 
-/// The kept file of an offer, and how its reader opens it.
+/// The blob attached to an offer, and the key that its recipient needs to decrypt it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeptOffer {
-    /// What the cluster keeps.
+    /// The stored blob.
     pub file: KeptFile,
-    /// The key of the second lock, encrypted to the reader, in base64.
+    /// The blob key, encrypted to the recipient and base64-encoded.
     pub key: String,
 }
 
-/// What one node asks another about kept files.
+/// A node-to-node blob request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeptRequest {
-    /// To get this file from the node that asks, and to have it on disk before it answers.
+    /// Replicates a blob: the receiver fetches it from the sender and persists it before responding.
     Take(KeptFile),
-    /// For the next [`PIECE_BYTES`] of this file.
+    /// Requests the next chunk of a blob, up to [`PIECE_BYTES`].
     Piece {
         file: KeptFile,
-        /// The first byte that is wanted. At the end of the file the piece is empty, which still says that the node has the file.
+        /// Byte offset of the chunk. At the end of the blob, the response is an empty chunk, which confirms that the
+        /// node has the blob.
         from: u64,
     },
-    /// For the cluster keys, if this one is old there.
+    /// Requests the receiver's cluster keys, if `current` has been rotated out there.
     Keys { current: KeyId },
 }
 
-/// The answer to it.
+/// The response to a [`KeptRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeptResponse {
-    /// The file is on disk.
+    /// The blob has been persisted.
     Taken,
     Piece(Bytes),
-    /// The node does not have the file, or could not get it.
+    /// The node does not have the blob, or could not fetch it.
     Missing,
-    /// The node's disk has too little room.
+    /// The node has insufficient disk space.
     Full,
-    /// The files of the cluster keys: the current one, and the old ones.
+    /// The contents of the current and old cluster key files.
     Keys {
         current: String,
         old: String,
     },
 }
 
-/// The route, in one place for both sides.
+/// HTTP routes for blobs, shared by the client and the server.
 pub mod route {
-    /// `PUT`, signed: the cluster keeps the body, and answers with its [`KeptFile`](super::KeptFile). `GET`, signed: the kept file of the
-    /// offer `letter=`, from byte `from=` on.
+    /// `PUT` (signed): stores the body as a blob and returns its [`KeptFile`](super::KeptFile). `GET` (signed):
+    /// downloads the blob of the offer given by `letter=`, starting at byte offset `from=`.
     pub const KEPT: &str = "/api/v1/kept";
 }

@@ -1,42 +1,44 @@
-//! The level of a cluster is the version of the formats and rules that all its nodes keep to, whatever release each of them runs. So nodes
-//! of two releases work together as equals, and a node can go back to the older release. The level stands in the replicated state, and
-//! `client upgrade finish` raises it.
+//! The cluster version: the set of formats and rules that all nodes follow, whichever release each one runs.
 //!
-//! Two rules hold for every addition to what is sent, logged or stored:
+//! It lets nodes of two releases interoperate, and lets a node roll back to the older release. The version is stored in
+//! the replicated state and raised by `client upgrade finish`.
 //!
-//! 1. The formats of a level never change. Something new is a new variant at the end of its enum, or a new part at the end of a snapshot.
-//! 2. Nothing new is sent, logged or stored before the cluster has the level for it. The same goes for rules on which the nodes must agree:
-//!    what a command does in the ledger, and a limit there.
+//! Two rules apply to any addition to what is sent, logged or stored:
 //!
-//! A release that adds nothing needs no new level. Levels 7 and 8 are frozen (`tests/levels/`). Level 9 may change until
-//! 0.3.0 is released.
+//! 1. The formats of a version never change. Additions are new variants at the end of an enum, or new parts at the end
+//!    of a snapshot.
+//! 2. An addition is not sent, logged or stored until the cluster version enables it. This also applies to rules that
+//!    all nodes must agree on, such as the effect of a ledger command or a ledger limit.
+//!
+//! A release without such additions needs no new version. Versions 7 and 8 are frozen (`tests/levels/`). Version 9 may
+//! change until 0.3.0 is released.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A level; its number is also the version in the first bytes of a connection between two nodes.
+/// A cluster version. The same number is sent at the start of every connection between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct Level(pub u16);
 
-/// The first release of each level, the oldest first.
+/// The first release of each cluster version, oldest first.
 const RELEASES: [(Level, &str); 3] = [(Level(7), "0.1.0"), (Level(8), "0.2.0"), (Level(9), "0.3.0")];
 
 impl Level {
-    /// The level of data and answers that name none: release 0.1.0 wrote them.
+    /// The version assumed for data and responses without one, as written by release 0.1.0.
     pub const UNNAMED: Level = Level(7);
-    /// The oldest level that this program knows.
+    /// The oldest version that this binary supports.
     pub const OLDEST: Level = Level(7);
-    /// From this level on the cluster keeps pictures.
+    /// The first version with blob storage.
     pub const KEEPS_PICTURES: Level = Level(8);
-    /// The newest level that this program knows.
+    /// The newest version that this binary supports.
     pub const NEWEST: Level = Level(9);
-    /// The first level at which all nodes admit newcomers with an invitation for a single name.
+    /// The first version in which all nodes accept invitations bound to a user name.
     pub const NAMED_INVITATIONS: Level = Level(8);
-    /// The first level whose snapshots record which blobs were withdrawn.
+    /// The first version whose snapshots record which blobs were withdrawn.
     pub const WITHDRAWALS: Level = Level(9);
-    /// The first level whose nodes all find blobs in a per-cluster subdirectory.
+    /// The first version in which all nodes look up blobs in a per-cluster subdirectory.
     pub const BLOB_SUBDIRECTORIES: Level = Level(9);
 }
 
@@ -46,7 +48,8 @@ impl Default for Level {
     }
 }
 
-/// Writes the first release of the level, because people know releases and not levels.
+/// Displays the first release with this version, because users are familiar with release numbers rather than cluster
+/// versions.
 impl fmt::Display for Level {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match RELEASES.iter().find(|(level, _)| level == self) {

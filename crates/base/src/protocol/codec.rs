@@ -1,13 +1,13 @@
-//! The binary encoding of the node protocol. This is the only file that uses bincode.
+//! The binary encoding of the node protocol. This is the only module that uses bincode.
 //!
-//! Rules that every serialized type keeps: no recursive type, no `Vec` of a zero-sized type, at most [`LIMIT_BYTES`]; a snapshot,
-//! which travels in chunks, at most [`SNAPSHOT_LIMIT_BYTES`].
+//! Serialized types must not be recursive, contain a `Vec` of a zero-sized type, or exceed [`LIMIT_BYTES`]. Snapshots
+//! are sent in chunks and are limited to [`SNAPSHOT_LIMIT_BYTES`] instead.
 //!
-//! Every value that can be encoded can also be decoded, because both sides apply the limit to the encoded bytes.
+//! Encoding and decoding apply the same limit to the encoded bytes, so every encodable value can be decoded.
 //!
-//! A hostile length costs little memory. A sequence takes at most 1 MiB before its elements are there (serde sees to that), a string of
-//! bytes takes at most 16 frames of zeros that are never touched, and borrowed data, such as the parts of a snapshot, takes nothing. The
-//! persistent maps would allocate as much as a length says, so `core::ledger` reads its maps itself.
+//! A malicious length prefix costs little memory. Serde preallocates at most 1 MiB for a sequence, a byte string
+//! allocates at most 16 frames' worth of untouched zero pages, and borrowed data such as snapshot parts allocates
+//! nothing. The persistent maps would preallocate the claimed length, so `core::ledger` deserializes them manually.
 
 use std::io;
 
@@ -15,25 +15,26 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// The most bytes of an encoded value, which travels in one frame between nodes: 9 MiB. Eight of the largest ledger values fit into a
-/// frame, each with its key, its command and its log entry. Large frames matter on slow links, because a follower gets the next one only
-/// when it has answered the one before.
+/// Maximum size of an encoded value, and thus of one frame between nodes: 9 MiB.
+///
+/// A frame fits eight maximum-size ledger values, each with its key, command and log entry. Large frames matter on slow
+/// networks, because the next frame is sent only after the follower acknowledges the previous one.
 pub const LIMIT_BYTES: usize = 9 << 20;
 
-/// The most bytes of an encoded snapshot: 1 GiB.
+/// Maximum size of an encoded snapshot: 1 GiB.
 pub const SNAPSHOT_LIMIT_BYTES: usize = 1 << 30;
 
-/// How many bytes bincode may count towards its read limit for each byte of the input. It counts an integer with its full width, at most 16
-/// bytes, though a small number, length or tag is encoded as one byte. With a lower factor it would refuse values that were encoded within
-/// the limit.
+/// Ratio of bincode's read limit to the input size limit. bincode counts each integer at its full width, up to 16
+/// bytes, although small numbers, lengths and tags encode as one byte. A lower factor would reject values that were
+/// encoded within the limit.
 const CHARGE_FACTOR: usize = 16;
 const CHARGE_LIMIT: usize = CHARGE_FACTOR * LIMIT_BYTES;
 const SNAPSHOT_CHARGE_LIMIT: usize = CHARGE_FACTOR * SNAPSHOT_LIMIT_BYTES;
 
-/// Size of the buffer before the hasher, in bytes: the encoder writes only a few bytes at a time.
+/// Size of the hasher's input buffer, in bytes. It batches the encoder's small writes.
 const HASH_BUFFER_BYTES: usize = 64 << 10;
 
-/// Why a value could not be encoded or decoded.
+/// An encoding or decoding error.
 #[derive(Debug, Error)]
 pub enum CodecError {
     /// The value is too large for a frame.
@@ -44,13 +45,13 @@ pub enum CodecError {
         /// The limit in bytes.
         limit: usize,
     },
-    /// The bytes are no value of the expected type.
+    /// The bytes are not a valid value of the expected type.
     #[error("the bytes are not a valid message: {0}")]
     Malformed(String),
-    /// There are bytes behind the value.
+    /// The input continues after the value.
     #[error("{extra} bytes follow the message")]
     TrailingBytes {
-        /// How many bytes are left over.
+        /// Number of trailing bytes.
         extra: usize,
     },
 }
@@ -58,7 +59,7 @@ pub enum CodecError {
 /// Encodes a value.
 ///
 /// # Errors
-/// [`CodecError::TooLong`] past [`LIMIT_BYTES`].
+/// Returns [`CodecError::TooLong`] if the result exceeds [`LIMIT_BYTES`].
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     encode_within::<LIMIT_BYTES, T>(value)
 }
@@ -66,15 +67,16 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// Appends an encoded value to `bytes`.
 ///
 /// # Errors
-/// As [`encode`]. `bytes` may have grown even then.
+/// Same as [`encode`]. `bytes` may be modified even on error.
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
     append_within::<LIMIT_BYTES, T>(value, bytes)
 }
 
-/// Decodes a value that takes up all of `bytes`.
+/// Decodes a value that spans all of `bytes`.
 ///
 /// # Errors
-/// [`CodecError::TooLong`] before anything is read, [`CodecError::Malformed`], [`CodecError::TrailingBytes`].
+/// Returns [`CodecError::TooLong`] without decoding if the input exceeds the limit. Returns [`CodecError::Malformed`]
+/// or [`CodecError::TrailingBytes`] for invalid input.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     decode_within::<LIMIT_BYTES, CHARGE_LIMIT, T>(bytes)
 }
@@ -82,7 +84,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
 /// Encodes a snapshot.
 ///
 /// # Errors
-/// [`CodecError::TooLong`] past [`SNAPSHOT_LIMIT_BYTES`].
+/// Returns [`CodecError::TooLong`] if the result exceeds [`SNAPSHOT_LIMIT_BYTES`].
 pub fn encode_snapshot<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     encode_within::<SNAPSHOT_LIMIT_BYTES, T>(value)
 }
@@ -90,25 +92,25 @@ pub fn encode_snapshot<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// Decodes a snapshot.
 ///
 /// # Errors
-/// As [`decode`].
+/// Same as [`decode`].
 pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     decode_within::<SNAPSHOT_LIMIT_BYTES, SNAPSHOT_CHARGE_LIMIT, T>(bytes)
 }
 
-/// Encodes a value of any size into a writer. The encoded value is never in memory as a whole. It comes in pieces of a few bytes, so the
-/// writer should have a buffer.
+/// Streams an encoded value of any size to a writer. The encoder makes many small writes, so the writer should be
+/// buffered.
 ///
 /// # Errors
-/// [`CodecError::Malformed`] if the value cannot be encoded or written.
+/// Returns [`CodecError::Malformed`] if encoding or writing fails.
 pub fn write<T: Serialize>(value: &T, into: &mut impl io::Write) -> Result<(), CodecError> {
     let written = bincode::serde::encode_into_std_write(value, into, bincode::config::standard());
     written.map(drop).map_err(|error| CodecError::Malformed(error.to_string()))
 }
 
-/// BLAKE3-256 of an encoded value of any size.
+/// Returns the BLAKE3-256 hash of a value's encoding, with no size limit.
 ///
 /// # Errors
-/// As [`write()`].
+/// Same as [`write()`].
 pub fn hash<T: Serialize>(value: &T) -> Result<[u8; 32], CodecError> {
     let mut hashed = io::BufWriter::with_capacity(HASH_BUFFER_BYTES, blake3::Hasher::new());
     write(value, &mut hashed)?;
@@ -159,7 +161,7 @@ mod tests {
         assert_eq!(hash(&value).unwrap(), *blake3::hash(&encode(&value).unwrap()).as_bytes());
     }
 
-    /// bincode counts a small integer with its full width in memory, although it is encoded as one byte.
+    /// bincode counts a small integer at its full in-memory width, although it encodes as one byte.
     #[test]
     fn the_largest_value_of_small_integers_can_be_decoded() {
         let numbers = vec![1u64; LIMIT_BYTES - 8];

@@ -1,4 +1,4 @@
-//! The messages of an election, which is a load-based Bully algorithm, and the heartbeat.
+//! Heartbeats and the messages of the load-based Bully election.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -7,168 +7,166 @@ use crate::id::{Load, LogPosition, MemberId, NodeId};
 pub use crate::protocol::election_cause::Cause;
 use crate::protocol::status::{Leadership, NodeState};
 
-/// Sent to every peer, every 20 ms by default, on a connection of its own.
+/// A heartbeat, sent to every peer over a dedicated connection (every 20 ms by default).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// The node that sends the heartbeat, with its incarnation.
+    /// The sender's node ID and incarnation.
     pub member: MemberId,
-    /// The wall clock of that node, in milliseconds since 1970.
+    /// The sender's wall-clock time, in Unix milliseconds.
     pub unix_ms: u64,
-    /// Number of this heartbeat. The receiver measures its age by its own clock.
+    /// Sequence number. The receiver measures a heartbeat's age with its own clock.
     pub sequence: u64,
     /// The node's state. A Failed node sends no heartbeats.
     pub state: NodeState,
-    /// The node's smoothed load, which is printed and decides elections.
+    /// Smoothed load, used for display and elections.
     pub load: Load,
-    /// The node's load at this instant, which decides placements.
+    /// Instantaneous load, used for job placement.
     pub pressure: Load,
-    /// How many image workers the node has.
+    /// Number of image workers.
     pub workers: u32,
-    /// Jobs accepted since the start. The first heartbeat that counts a placed job covers its placement: from then on the load includes it.
+    /// Jobs accepted since startup. Once a heartbeat counts a placed job, the reported load includes that job and the
+    /// placement is covered.
     pub jobs_accepted: u64,
-    /// How long the disk of its log has been busy with a sync without finishing any, in milliseconds; 0 while nothing waits for the disk.
+    /// Time the log disk has been syncing without completing an fsync, in milliseconds. 0 if no sync is pending.
     pub disk_waits_ms: u32,
-    /// Where the node's log ends.
+    /// The sender's last log position.
     pub last_log: LogPosition,
-    /// The confirmed coordinator that the node knows.
+    /// The confirmed coordinator known to the sender.
     pub coordinator: Option<Leadership>,
 }
 
-/// Identifies a round of an election.
+/// Identifies an election round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RoundId {
-    /// The node that called the round.
+    /// The node that initiated the round.
     pub caller: NodeId,
-    /// Number of the caller's round.
+    /// The initiator's round counter.
     pub number: u64,
 }
 
-/// What one node found of the vacant leadership, by its own probe, in one round.
+/// The result of a node's own probe of the suspected coordinator during an election round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Finding {
-    /// It answers.
+    /// The coordinator responds.
     Alive,
-    /// Its connection is closed and its port refuses, it was silent for the suspicion time, or it says itself that it does not lead.
+    /// The coordinator refuses connections, sent no heartbeat within the suspicion timeout, or reports that it is not
+    /// the leader.
     Gone,
-    /// It sends heartbeats, its Raft appends nothing.
+    /// The coordinator sends heartbeats but no Raft appends.
     RaftSilent,
-    /// The node knows a later term, or no coordinator was named.
+    /// The node has seen a later term, or the query named no coordinator.
     Unknown,
 }
 
-/// One candidate in one round: its standing is frozen when it answers.
+/// A candidate's status in one election round, fixed at the time it responds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct Standing {
     /// The candidate.
     pub member: MemberId,
-    /// Its load, as printed.
+    /// The candidate's load, as displayed.
     pub load: Load,
-    /// Where its log ends.
+    /// The candidate's last log position.
     pub last_log: LogPosition,
-    /// Active, Recovering or Stopping: a Failed node answers nobody.
+    /// Active, Recovering or Stopping. Failed nodes do not respond.
     pub state: NodeState,
-    /// What it found of the vacant leadership in this round.
+    /// The result of the candidate's probe of the suspected coordinator in this round.
     pub finding: Finding,
 }
 
-/// How the nominee asks Raft for its confirmation.
+/// The method by which the nominee seeks confirmation from Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Campaign {
-    /// All logs are empty: initialise with these standings' members.
+    /// All logs are empty: initialize the cluster with the round's candidates as members.
     Initialise,
-    /// A majority found the coordinator gone: the transfer path, which voters grant at once.
+    /// A quorum confirmed the coordinator's failure: use the leadership transfer path, which voters grant immediately.
     AgreedDeath,
-    /// Otherwise: pre-vote, granted once the voters' lease has run out.
+    /// In all other cases: use pre-vote, which voters grant after their leader lease expires.
     PreVote,
 }
 
-/// The messages of the election.
+/// A message of the election protocol.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ElectionMessage {
-    /// The caller opens a round and asks everybody for load, log and finding.
+    /// Starts a round by requesting every node's load, log position and probe verdict.
     LoadQuery {
-        /// The round.
         round: RoundId,
-        /// The leadership that the caller takes for vacant; none if it knows no leadership.
+        /// The leadership that the initiator suspects is vacant, or `None` if no coordinator is known.
         vacancy: Option<Leadership>,
-        /// Why it was called.
+        /// The reason for the election.
         cause: Cause,
     },
-    /// The answer to a `LoadQuery`.
+    /// The response to a `LoadQuery`.
     LoadResponse {
-        /// The round.
         round: RoundId,
-        /// The standing of the answering node, which stays the same for this round.
+        /// The responder's status, fixed for this round.
         standing: Standing,
-        /// The latest leadership that the answering node knows. If it is later than the vacancy, the round ends.
+        /// The latest leadership known to the responder. If it is newer than the vacancy, the round ends.
         latest: Option<Leadership>,
-        /// The voters that the answering node knows; empty if its log is empty. From them a node whose disk was wiped learns that it is no
-        /// voter.
+        /// The voters known to the responder, or empty if its log is empty. Lets a node with a wiped disk detect that
+        /// it is not a voter.
         voters: Vec<MemberId>,
     },
-    /// The caller nominates the first in rank.
+    /// Nominates the highest-ranked candidate.
     Election {
-        /// The round.
         round: RoundId,
         /// The leadership that was found vacant.
         vacancy: Option<Leadership>,
-        /// Why it was called.
+        /// The reason for the election.
         cause: Cause,
-        /// Everybody's standing in this round.
+        /// The status of every candidate in this round.
         standings: Vec<Standing>,
-        /// How to ask Raft.
+        /// The method for seeking Raft confirmation.
         campaign: Campaign,
     },
-    /// The nominee takes the nomination.
-    Ok {
-        /// The round.
-        round: RoundId,
-    },
-    /// Raft has confirmed the sender in this term, and the term is the latest it knows.
+    /// Accepts a nomination.
+    Ok { round: RoundId },
+    /// Announces that Raft has confirmed the sender in this term, which is the latest term known to the sender.
     Coordinator {
-        /// Term and node.
+        /// The term and the new coordinator.
         leadership: Leadership,
-        /// How it came about.
+        /// Details of the election.
         result: ElectionResult,
     },
-    /// The coordinator is about to hand over to the receiver. The message only gives the reason: Raft itself transfers the lead.
+    /// Notifies the receiver of an upcoming leadership transfer. The message only carries the reason; Raft performs the
+    /// transfer.
     HandingOver {
-        /// Term and coordinator.
+        /// The current term and coordinator.
         leadership: Leadership,
-        /// Why.
+        /// The reason for the transfer.
         cause: Cause,
     },
 }
 
-/// What an election leaves behind: who won and why.
+/// The record of an election: the winner and the reason it won.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct ElectionResult {
     /// The winner and its term.
     pub coordinator: Leadership,
     /// The leadership that was vacant.
     pub vacancy: Option<Leadership>,
-    /// Who called the election, or handed over; none if Raft elected by itself (strategy `raft`, or the dead-man switch).
+    /// The node that started the election or transferred leadership. Null for a native Raft election (strategy `raft`,
+    /// or the dead-man switch).
     pub caller: Option<NodeId>,
-    /// Why.
+    /// The reason for the election.
     pub cause: Cause,
-    /// Everybody who answered, with the loads that decided, in rank order.
+    /// All responding candidates in rank order, with the loads used for ranking.
     pub standings: Vec<Standing>,
-    /// How Raft was asked.
+    /// The method by which Raft confirmation was sought.
     pub campaign: Option<Campaign>,
-    /// The voters that granted their vote, where known.
+    /// The voters that granted their vote, if known.
     pub votes: Vec<NodeId>,
-    /// How many voters there are.
+    /// Total number of voters.
     pub voters: u32,
-    /// Time from the suspicion to the confirmation, in microseconds.
+    /// Time from suspicion to confirmation, in microseconds.
     pub took_micros: u64,
-    /// The node that the winner handed over to as the last step, if the least-loaded one was behind.
+    /// The node to which the winner then transferred leadership, if the least-loaded node's log was behind.
     pub handed_over_to: Option<NodeId>,
 }
 
 impl Cause {
-    /// Whether the coordinator gave the lead away itself. Otherwise it was missing.
+    /// Returns whether the coordinator transferred leadership voluntarily, as opposed to failing.
     pub const fn is_hand_over(self) -> bool {
         matches!(
             self,
@@ -183,7 +181,7 @@ impl Cause {
 }
 
 impl Leadership {
-    /// Whether this leadership is of a later term than `other`.
+    /// Returns whether this leadership has a higher term than `other`.
     pub fn is_later_than(self, other: Option<Leadership>) -> bool {
         other.is_none_or(|other| self.term > other.term)
     }

@@ -1,32 +1,32 @@
-//! Why the cluster looks for a coordinator.
+//! The causes of elections and leadership transfers.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Why an election was called.
+/// The reason an election was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// All logs are empty: the cluster begins.
+    /// The cluster is bootstrapping: all logs are empty.
     FirstStart,
-    /// The coordinator's connection closed and its port refuses.
+    /// The connection to the coordinator closed, and reconnecting was refused.
     ConnectionRefused,
-    /// No heartbeat for the suspicion time.
+    /// No heartbeat arrived within the suspicion timeout.
     Silence,
-    /// Heartbeats go on, but Raft has appended nothing for the lease.
+    /// Heartbeats still arrive, but Raft has sent no appends for a full lease period.
     RaftSilence,
-    /// Nobody knows a coordinator.
+    /// No node has a known coordinator.
     NoCoordinator,
-    /// The coordinator handed over to this node; or it tried to, and could not lead any more.
+    /// The coordinator transferred leadership to this node, or lost leadership while trying to.
     HandOver,
-    /// The coordinator handed over to a much less loaded node.
+    /// The coordinator transferred leadership to a much less loaded node.
     LessLoaded,
-    /// The coordinator handed over to a node that the configuration prefers.
+    /// The coordinator transferred leadership to a preferred node.
     Preferred,
-    /// The coordinator was told to stop, and handed over before.
+    /// The coordinator transferred leadership before shutting down.
     PlannedStop,
-    /// The coordinator's disk stalled, and it handed over.
+    /// The coordinator transferred leadership because its disk stalled.
     DiskStall,
-    /// The coordinator is to be removed or replaced, and handed over before.
+    /// The coordinator transferred leadership before being removed or replaced.
     MembershipChange,
 }

@@ -1,4 +1,4 @@
-//! Writes the causes and results of elections for people.
+//! Human-readable formatting of election causes and results.
 
 use std::fmt;
 
@@ -33,12 +33,12 @@ impl fmt::Display for Campaign {
     }
 }
 
-/// Coordinator and load, who called the election and why, votes, time, then every node by its load:
+/// Formats the coordinator and its load, the initiator and cause, the votes and duration, and then each node by load:
 ///
 /// ```text
 /// Election result, term 4
 ///   Coordinator: node 3, load 0.12
-///   Called by node 1: no heartbeat (node 2, term 3); agreed death; votes of nodes 1, 3 (2 of 3); took 13.2 ms
+///   Started by node 1: no heartbeat (node 2, term 3); failure confirmed by quorum; votes from nodes 1, 3 (2 of 3); took 13.2 ms
 ///     node 3     load   0.12   [COORDINATOR]
 ///     node 1     load   0.50
 /// ```

@@ -1,4 +1,4 @@
-//! The events of a node, which are numbered. Clients read them, for example to write the demo's report.
+//! A node's sequentially numbered events. Clients read them, for example to build the demo report.
 
 use std::fmt;
 
@@ -11,131 +11,132 @@ use crate::protocol::network_faults::{self, LinkFault};
 use crate::protocol::status::{Leadership, NodeState};
 use crate::units::format::count;
 
-/// One event of one node.
+/// An event recorded by a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// Number of the event at this node, from 1, without gaps.
+    /// Per-node sequence number, starting at 1, without gaps.
     pub seq: u64,
-    /// Wall time in milliseconds since 1970.
+    /// Wall-clock time, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// Where it happened.
+    /// The node that recorded the event.
     pub node: NodeId,
-    /// The node's term then.
+    /// The node's term at the time of the event.
     pub term: Term,
-    /// The node's state then.
+    /// The node's state at the time of the event.
     pub state: NodeState,
-    /// What happened.
+    /// The event type and details.
     #[serde(flatten)]
     pub what: EventKind,
 }
 
-/// What happened.
+/// The type and details of an event.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum EventKind {
-    /// The node changed its state.
+    /// The node changed state.
     StateChanged {
-        /// Before.
+        /// The previous state.
         from: NodeState,
-        /// After.
+        /// The new state.
         to: NodeState,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// The node took the coordinator for lost.
+    /// The node suspects that the coordinator has failed.
     Suspected {
-        /// Whom.
+        /// The suspected coordinator.
         coordinator: Leadership,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
     /// This node won an election and Raft confirmed it.
     Elected(ElectionResult),
-    /// The node learned of a confirmed coordinator.
+    /// The node discovered a confirmed coordinator.
     CoordinatorKnown {
-        /// Who it is.
+        /// The coordinator.
         coordinator: Leadership,
     },
-    /// This node led, and handed over.
+    /// This node transferred leadership to another node.
     HandedOver {
-        /// Its leadership.
+        /// This node's leadership before the transfer.
         coordinator: Leadership,
-        /// To whom.
+        /// The transfer target.
         to: NodeId,
-        /// Why.
+        /// The reason for the transfer.
         cause: Cause,
-        /// From the request to Raft's confirmation of the other, in microseconds.
+        /// Time from the transfer request until Raft confirmed the target, in microseconds.
         took_micros: u64,
     },
     /// Raft did not confirm this node's nomination.
     CampaignRefused {
-        /// The term that it campaigned from.
+        /// The node's term when it started the campaign.
         campaign_term: Term,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// This node leads and wanted to hand over, but the other is not ready: it leads on.
+    /// A leadership transfer failed because the target was not ready. This node remains the coordinator.
     HandOverRefused {
-        /// Its leadership.
+        /// This node's leadership.
         coordinator: Leadership,
-        /// To whom.
+        /// The transfer target.
         to: NodeId,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// The node is in sync again.
+    /// The node has caught up with the cluster.
     Recovered {
-        /// Who answered its `StateSync`; the node itself if it was confirmed as coordinator; none if it went on without.
+        /// The node that responded to the `StateSync`, or this node if it was confirmed as coordinator. Null if it
+        /// resumed without a state sync.
         from: Option<NodeId>,
-        /// Log entries that it had missed.
+        /// Number of log entries that the node had missed.
         entries: u64,
-        /// Time from the end of the failure (or the start) to Active, in milliseconds.
+        /// Time from the end of the failure (or from startup) until the node became Active, in milliseconds.
         took_ms: u64,
     },
-    /// An operator set the faults of this node's links; none means that all are healed.
+    /// An operator set this node's link faults. An empty list means that all links are healed.
     LinkFaults {
-        /// All that stand from now on.
+        /// The faults now in effect.
         faults: Vec<LinkFault>,
     },
-    /// As coordinator: the node has not heard another one for a while.
+    /// The coordinator has received no recent heartbeat from a peer.
     PeerSilent {
-        /// Whom.
+        /// The unreachable peer.
         peer: NodeId,
-        /// For how long, in milliseconds.
+        /// Time since the last heartbeat, in milliseconds.
         for_ms: u64,
     },
-    /// As coordinator: the node hears the other one again.
+    /// The coordinator can reach a peer again.
     PeerBack {
-        /// Whom.
+        /// The peer.
         peer: NodeId,
     },
-    /// As coordinator: the members of the cluster are others than before.
+    /// The coordinator observed a membership change.
     MembersChanged {
-        /// Those that vote.
+        /// The voting members.
         voters: Vec<NodeId>,
-        /// Those that only get the log.
+        /// The non-voting members, which only replicate the log.
         learners: Vec<NodeId>,
     },
-    /// Somebody did something for which the admin token is needed.
+    /// An operation that requires the admin token was performed.
     Administered {
-        /// What, for people.
+        /// Human-readable description of the operation.
         what: String,
-        /// The address from which it came.
+        /// The client's address.
         from: String,
     },
-    /// Somebody showed a wrong admin token. Of many within some seconds only the first is told.
+    /// A request had an invalid admin token. Only the first of several attempts within a few seconds is recorded.
     TokenRefused {
-        /// The address from which it came.
+        /// The client's address.
         from: String,
     },
-    /// Something an operator should know.
+    /// A condition that needs an operator's attention.
     Alarm {
-        /// What, for people.
+        /// Human-readable description.
         text: String,
     },
 }
 
-/// In one line, for logs and people.
+/// Formats the event as a single line, for logs and terminals.
 impl fmt::Display for EventKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

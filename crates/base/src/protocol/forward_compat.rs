@@ -1,15 +1,16 @@
-//! Reads JSON answers of later releases: values that this release does not know are skipped, and the rest of the answer is read.
+//! Forward-compatible JSON deserializers that skip unrecognized values from newer releases instead of failing the
+//! entire response.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-/// Reads a value; none if this release does not know it.
+/// Deserializes a value, returning `None` if it is unrecognized.
 pub fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Option<T>, D::Error> {
     Ok(serde_json::from_value(Value::deserialize(from)?).ok())
 }
 
-/// The items of a list that this release knows.
+/// Deserializes a list, skipping unrecognized items.
 pub fn known_items<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Vec<T>, D::Error> {
     let items = Vec::<Value>::deserialize(from)?;
     Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())

@@ -1,8 +1,9 @@
-//! The frames on a connection between two nodes, inside TLS.
+//! Framing for node-to-node connections, inside TLS.
 //!
-//! Each side opens with the six bytes of the [`preamble`]; then come frames: a length (`u32`, big endian, at most
-//! [`LIMIT_BYTES`](crate::protocol::codec::LIMIT_BYTES)) and that many bytes, encoded by [`codec`](crate::protocol::codec). The first frame
-//! of the caller is a [`Hello`], the first frame of the answerer a [`Welcome`], every other one a [`NodeFrame`].
+//! Each side first sends the six-byte [`preamble`], followed by frames. A frame is a big-endian `u32` length (at most
+//! [`LIMIT_BYTES`](crate::protocol::codec::LIMIT_BYTES)) and a payload encoded with [`codec`](crate::protocol::codec).
+//! The dialer's first frame is a [`Hello`], the listener's first frame is a [`Welcome`], and all later frames are
+//! [`NodeFrame`]s.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,18 +25,19 @@ pub const MAGIC: [u8; 4] = *b"ICNP";
 /// Size of the preamble in bytes.
 pub const PREAMBLE_BYTES: usize = 6;
 
-/// The most bytes of a [`Hello`] or a [`Welcome`], which is enough for two long host names. A stranger cannot make a node buffer more.
+/// Maximum size of a [`Hello`] or [`Welcome`], enough for two long hostnames. Bounds the memory that an unknown peer
+/// can make a node buffer.
 pub const HELLO_LIMIT_BYTES: usize = 1024;
 
-/// The slowest link that nodes work over, in bytes a second.
+/// Minimum supported bandwidth between nodes, in bytes per second.
 const SLOWEST_LINK: usize = 128 << 10;
 
-/// How long a message of this many bytes may take on the slowest link.
+/// Returns the time needed to transfer `bytes` at the minimum supported bandwidth.
 pub const fn time_on_the_way(bytes: usize) -> Duration {
     Duration::from_millis((bytes * 1000 / SLOWEST_LINK) as u64)
 }
 
-/// The preamble of a connection at this level.
+/// Encodes the connection preamble for a cluster version.
 pub fn preamble(level: Level) -> [u8; PREAMBLE_BYTES] {
     let mut bytes = [0; PREAMBLE_BYTES];
     bytes[..4].copy_from_slice(&MAGIC);
@@ -43,7 +45,7 @@ pub fn preamble(level: Level) -> [u8; PREAMBLE_BYTES] {
     bytes
 }
 
-/// The other side speaks another protocol.
+/// The peer is not using the node protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "the other side does not speak the node protocol (its first bytes are \"{}\"): \
@@ -55,57 +57,57 @@ pub struct ForeignProtocol {
     pub found: [u8; 4],
 }
 
-/// The level of a preamble.
+/// Parses a preamble and returns its cluster version.
 ///
 /// # Errors
-/// [`ForeignProtocol`].
+/// Returns [`ForeignProtocol`] if the magic bytes do not match.
 pub fn level_of(bytes: [u8; PREAMBLE_BYTES]) -> Result<Level, ForeignProtocol> {
     let [a, b, c, d, high, low] = bytes;
     let found = [a, b, c, d];
     if found == MAGIC { Ok(Level(u16::from_be_bytes([high, low]))) } else { Err(ForeignProtocol { found }) }
 }
 
-/// Two nodes cannot communicate, because the program of one of them is too old to know the cluster's level.
+/// Two nodes cannot communicate because one runs a binary that is too old for the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum OtherLevel {
-    /// The old program runs on this node.
+    /// This node's binary is too old.
     #[error(
         "the cluster works like {cluster}, and this program is older: install the release that the other nodes have"
     )]
     TooOldHere {
-        /// The cluster's level.
+        /// The cluster version.
         cluster: Level,
     },
-    /// The old program runs on the other node.
+    /// The peer's binary is too old.
     #[error(
         "the cluster works like {cluster}, and the program there is older: install {cluster} or a newer release there"
     )]
     TooOldThere {
-        /// The cluster's level.
+        /// The cluster version.
         cluster: Level,
     },
 }
 
-/// The purpose of a connection. Each purpose has its own connection, so that no message waits behind one of another kind.
+/// The kind of traffic on a connection. Each kind uses a separate connection to avoid head-of-line blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Purpose {
-    /// A one-way stream of heartbeats; its end says that the sender is gone.
+    /// A one-way heartbeat stream. Its closure signals that the sender is down.
     Heartbeat,
     /// Election messages and state sync.
     Control,
-    /// Raft's requests and responses.
+    /// Raft requests and responses.
     Raft(Lane),
-    /// Nothing but the greeting. The leader learns from it which node answers at an address, before it adds that node as a member.
+    /// Handshake only. The leader uses it to identify the node at an address before adding that node as a member.
     Admission,
-    /// Requests to take a file that the cluster keeps.
+    /// Blob replication requests.
     Kept,
-    /// The pieces of these files. They do not wait behind those requests, which wait for them.
+    /// Blob chunks. Separate from replication requests, which wait for the chunks and must not block them.
     Pieces,
 }
 
 impl Purpose {
-    /// Whether the connection is opened before it is needed. Neither an election nor the first entry of a new leader can wait for a
-    /// handshake.
+    /// Returns whether the connection is established ahead of use. Elections and a new leader's first append cannot
+    /// afford a handshake.
     pub const fn is_kept_open(self) -> bool {
         match self {
             Purpose::Heartbeat | Purpose::Control | Purpose::Raft(Lane::Vote | Lane::Append | Lane::Lease) => true,
@@ -131,18 +133,18 @@ impl fmt::Display for Purpose {
     }
 }
 
-/// Raft's connections to one peer.
+/// One of the Raft connections to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lane {
     /// Votes, pre-votes and leadership transfer.
     Vote,
     /// Log entries.
     Append,
-    /// Empty appends, which keep the leader's lease.
+    /// Empty appends that renew the leader's lease.
     Lease,
-    /// Snapshots in chunks.
+    /// Snapshot chunks.
     Snapshot,
-    /// Writes that a member got from its clients and forwards to the leader.
+    /// Client writes that a member forwards to the leader.
     Write,
 }
 
@@ -151,170 +153,170 @@ impl Lane {
     pub const ALL: [Lane; 5] = [Lane::Vote, Lane::Append, Lane::Lease, Lane::Snapshot, Lane::Write];
 }
 
-/// The first frame of the node that connects.
+/// The dialer's handshake frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The node that connects.
+    /// The dialing node.
     pub member: MemberId,
-    /// The node that the caller means to reach.
+    /// The node that the dialer expects to reach.
     pub to: NodeId,
-    /// The incarnation of that node; none while the caller knows of no membership.
+    /// The expected incarnation of that node, or `None` if the dialer has no membership yet.
     pub incarnation: Option<Incarnation>,
     pub purpose: Purpose,
-    /// The latest term that the caller knows.
+    /// The latest term known to the dialer.
     pub term: Term,
-    /// Where the caller's log ends.
+    /// The dialer's last log position.
     pub last_log: LogPosition,
 }
 
-/// The first frame of the node that is connected to.
+/// The listener's handshake frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Welcome {
-    /// The connection stands.
+    /// The connection is established.
     Accepted(Introduction),
-    /// The connection will be closed.
+    /// The connection is rejected and will be closed.
     Refused(Refusal),
 }
 
-/// Why a node does not take a connection.
+/// The reason a node rejected a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The caller has the same id: the node has called itself, or two processes run under one id.
+    /// The dialer has the listener's ID: the node dialed itself, or two processes share an ID.
     #[error(
         "node {node} was called by a node with the same id: stop the one that should not be; each node has an id and an address of its \
          own: before the first start correct config/cluster.toml, later `client members replace {node} ADDRESS`"
     )]
     SameNode {
-        /// The id of both.
+        /// The duplicate ID.
         node: NodeId,
     },
-    /// The caller is not in the answering node's configuration, which counts while there is no membership.
+    /// The dialer is not in the listener's configuration, which applies until a membership exists.
     #[error("node {here} knows no node {caller}: add it to config/cluster.toml of every node")]
     UnknownNode {
-        /// The node that answers.
+        /// The listening node.
         here: NodeId,
-        /// The node that called.
+        /// The dialing node.
         caller: NodeId,
     },
-    /// The caller was removed from the members, and stops when it reads this.
+    /// The dialer was removed from the cluster. It shuts down on receiving this rejection.
     #[error("node {} was removed from the cluster ({caller}): its data directory will not be a member again", .caller.node)]
     Removed {
-        /// The node that called.
+        /// The dialing node.
         caller: MemberId,
     },
-    /// The caller is no member as far as the answering node knows. That node may not have heard of a new member yet.
+    /// The dialer is not in the listener's view of the membership, which may not include a newly added member yet.
     #[error(
         "{caller} is no member of this cluster: `client members add {} ADDRESS` lets a new node in, `client members replace {} ADDRESS` \
          a node with an empty disk", .caller.node, .caller.node
     )]
     NotAMember {
-        /// The node that called.
+        /// The dialing node.
         caller: MemberId,
     },
-    /// The data of a node was replaced by an older copy, so the node has forgotten votes and entries that it had confirmed. The leader
-    /// tells the node, which from then on answers its own callers with this refusal.
+    /// The node has stale data: its directory was rolled back, losing votes and entries that it had acknowledged. The
+    /// leader notifies the node, which then rejects its own incoming connections with this reason.
     #[error("{}", OldCopy { has: *.has, had: *.had }.advice(.caller.node, "ADDRESS"))]
     OldCopy {
-        /// The node with the older copy.
+        /// The node with stale data.
         caller: MemberId,
-        /// Where the log of the copy ends.
+        /// The last log position in the stale data.
         has: LogPosition,
-        /// Where the log ended that the node had confirmed to the leader.
+        /// The last log position that the node had acknowledged to the leader.
         had: LogPosition,
     },
-    /// At this address lives another incarnation of the node.
+    /// A different incarnation of the node is listening at this address.
     #[error("node {asked} was expected at this address, node {here} answers: its data directory is another one")]
     AnotherIncarnation {
-        /// The node that the caller wanted to reach.
+        /// The member that the dialer expected.
         asked: MemberId,
-        /// The node that answers.
+        /// The listening node.
         here: MemberId,
     },
-    /// Another node answers at this address.
+    /// A different node is listening at this address.
     #[error(
         "node {asked} was expected at this address, node {here} answers: before the first start correct config/cluster.toml, later \
          `client members replace {asked} ADDRESS`"
     )]
     WrongNode {
-        /// The node that the caller wanted to reach.
+        /// The node that the dialer expected.
         asked: NodeId,
-        /// The node that answers.
+        /// The listening node.
         here: NodeId,
     },
-    /// The caller's greeting names another node than its certificate.
+    /// The node ID in the dialer's handshake does not match its certificate.
     #[error(
         "node {claimed} showed the certificate of node {certified}: give each node the secrets that were made for it"
     )]
     NotCertified {
-        /// The name of the greeting.
+        /// The node ID in the handshake.
         claimed: NodeId,
-        /// The name in the certificate.
+        /// The node ID in the certificate.
         certified: NodeId,
     },
 }
 
-/// Everything after the greeting.
+/// A frame sent after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeFrame {
-    /// On [`Purpose::Heartbeat`].
+    /// Sent on [`Purpose::Heartbeat`] connections.
     Heartbeat(Heartbeat),
-    /// On [`Purpose::Control`]. It has no response frame: an answer is an election message of its own.
+    /// Sent on [`Purpose::Control`] connections. Has no response frame: replies are separate election messages.
     Election(ElectionMessage),
-    /// On [`Purpose::Control`].
+    /// Sent on [`Purpose::Control`] connections.
     StateSync {
-        /// Matches the response to this request.
+        /// Correlation ID.
         id: u64,
         request: StateSync,
     },
-    /// The answer to [`NodeFrame::StateSync`].
+    /// The response to [`NodeFrame::StateSync`].
     StateSyncResponse {
-        /// The id of the request.
+        /// The request's correlation ID.
         id: u64,
         response: StateSyncResponse,
     },
-    /// On [`Purpose::Raft`].
+    /// Sent on [`Purpose::Raft`] connections.
     Raft {
-        /// Matches the response to this request.
+        /// Correlation ID.
         id: u64,
-        /// A request that only the Raft adapter understands.
+        /// The request, decoded by the Raft adapter.
         request: Opaque,
     },
-    /// The answer to [`NodeFrame::Raft`].
+    /// The response to [`NodeFrame::Raft`].
     RaftResponse {
-        /// The id of the request.
+        /// The request's correlation ID.
         id: u64,
-        /// A response that only the Raft adapter understands.
+        /// The response, decoded by the Raft adapter.
         response: Opaque,
     },
-    /// On [`Purpose::Control`]: a change of the members, for the leader.
+    /// A membership change for the leader. Sent on [`Purpose::Control`] connections.
     Change {
-        /// Matches the response to this request.
+        /// Correlation ID.
         id: u64,
         /// The request, as JSON.
         request: Opaque,
     },
-    /// The answer to [`NodeFrame::Change`].
+    /// The response to [`NodeFrame::Change`].
     ChangeResponse {
-        /// The id of the request.
+        /// The request's correlation ID.
         id: u64,
-        /// The answer, as JSON.
+        /// The response, as JSON.
         response: Opaque,
     },
-    /// On [`Purpose::Kept`] or [`Purpose::Pieces`].
+    /// A blob request. Sent on [`Purpose::Kept`] and [`Purpose::Pieces`] connections.
     Kept {
-        /// Matches the response to this request.
+        /// Correlation ID.
         id: u64,
         request: KeptRequest,
     },
-    /// The answer to [`NodeFrame::Kept`].
+    /// The response to [`NodeFrame::Kept`].
     KeptResponse {
-        /// The id of the request.
+        /// The request's correlation ID.
         id: u64,
         response: KeptResponse,
     },
 }
 
-/// Bytes that this module passes on and does not decode.
+/// A payload that this module forwards without decoding.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Opaque(pub Vec<u8>);
 

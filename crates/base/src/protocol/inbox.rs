@@ -1,5 +1,5 @@
-//! Letters between users: a user asks the owner of a picture for views, or an owner offers a picture. A letter waits until it is answered,
-//! so the two need not be online at the same time.
+//! Inbox items exchanged between users: requests for views of an image, and offers of an image. Items persist until
+//! they are resolved, so the two users need not be online at the same time.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -13,42 +13,41 @@ pub use crate::protocol::ledger_error::LetterState;
 use crate::protocol::rights::WrapTerms;
 use crate::protocol::user::{Date, Signed, User};
 
-/// How long a letter is kept, answered or not, in milliseconds: 30 days.
+/// Retention period of an inbox item, open or resolved, in milliseconds: 30 days.
 pub const KEPT_MS: u64 = 30 * 24 * 3_600_000;
 
-/// How many unanswered requests one user may have with one owner.
+/// Maximum open requests from one user to one owner.
 pub const OPEN_REQUESTS: usize = 16;
 
-/// How many unanswered offers one owner may have with one reader.
+/// Maximum open offers from one owner to one recipient.
 pub const OPEN_OFFERS: usize = 1_000;
 
-/// The most letters in one answer.
+/// Maximum number of inbox items per response.
 pub const LETTERS_LIMIT: usize = 200;
 
-/// How long a user counts as present after [`LetterAction::Appear`], in milliseconds. The user's program repeats it after a third of this
-/// time.
+/// How long a user is considered online after [`LetterAction::Appear`], in milliseconds. The client renews its presence
+/// after a third of this time.
 pub const PRESENT_MS: u64 = 180_000;
 
-/// How long a user's program waits at a node for callers on one line (connection), in milliseconds. Then it opens a new one, because a
-/// silent line may be cut on the way unnoticed.
+/// How long a client waits for peers on one relay connection before reconnecting, in milliseconds. An idle connection
+/// may be dropped silently by the network.
 pub const WAITING_MS: u64 = 60_000;
 
-/// How many addresses a [`Presence`] may have.
+/// Maximum number of addresses in a [`Presence`].
 pub const MOST_ADDRESSES: usize = 8;
 
-/// A command on the table of letters.
+/// An inbox table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LetterCommand {
-    /// The node that was asked.
+    /// The node that received the request.
     pub node: NodeId,
-    /// The user's signature.
+    /// The user's signature metadata.
     pub signed: Signed,
-    /// The command itself.
     pub action: LetterAction,
 }
 
 impl LetterCommand {
-    /// About how many bytes the parts without a fixed length take.
+    /// Estimates the size of the variable-length fields, in bytes.
     pub fn size_bytes(&self) -> usize {
         match &self.action {
             LetterAction::Write(letter) => letter.size_bytes(),
@@ -61,52 +60,50 @@ impl LetterCommand {
     }
 }
 
-/// A command on letters. Add new variants at the end: on disk a variant is its number.
+/// An inbox operation. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LetterAction {
-    /// The caller writes a letter.
+    /// Creates an inbox item.
     Write(NewLetter),
-    /// The owner grants the views that a letter asks for.
+    /// The owner approves a request for views.
     Approve {
-        /// The letter.
+        /// The item number.
         number: u64,
-        /// How many views; none for as many as the letter asks for.
+        /// Number of views to grant, or `None` for the requested number.
         views: Option<u64>,
     },
-    /// The writer takes the letter back, or the recipient declines it.
+    /// The sender withdraws the item, or the recipient declines it.
     Close {
-        /// The letter.
+        /// The item number.
         number: u64,
     },
-    /// The recipient of an offer has the picture now.
+    /// The recipient marks an offered image as fetched.
     Fetched {
-        /// The letter.
+        /// The item number.
         number: u64,
     },
-    /// Says where the caller can be reached for the next [`PRESENT_MS`]. An empty [`Presence`] says that the caller can no longer be
-    /// reached.
+    /// Publishes the caller's addresses for the next [`PRESENT_MS`]. An empty [`Presence`] marks the caller as offline.
     Appear(Presence),
-    /// The caller offers a picture that the cluster keeps.
+    /// Creates an offer backed by a blob stored in the cluster.
     OfferKept {
         letter: NewLetter,
         kept: KeptOffer,
-        /// How much the cluster keeps for one user, by the settings of the node that was asked.
+        /// The per-user blob quota configured on the receiving node.
         most_bytes: u64,
     },
 }
 
-/// A letter before it has a number. Only a node that has opened the picture's wrap writes this.
+/// An inbox item that has not been assigned a number yet. Created only by a node that has decrypted the image's wrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewLetter {
     /// The recipient.
     pub to: UserId,
-    /// The picture.
     pub image: ImageId,
-    /// The terms in the picture's wrap.
+    /// The terms from the image's wrap.
     pub terms: WrapTerms,
-    /// The file name of the original, encrypted to the recipient, because every node has the log.
+    /// The original's file name, encrypted to the recipient because the log is replicated to every node.
     pub name: Vec<u8>,
-    /// What it is about.
+    /// The item kind: request or offer.
     pub matter: Matter,
 }
 
@@ -116,153 +113,154 @@ impl NewLetter {
     }
 }
 
-/// What a letter is about.
+/// The kind of an inbox item: a request or an offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Matter {
-    /// Its writer asks the owner of a picture for views.
+    /// The sender requests views from the image's owner.
     Request {
-        /// How many.
+        /// Number of views requested.
         views: u64,
     },
-    /// Its writer offers a picture to whoever it is for.
+    /// The sender offers an image to the recipient.
     Offer {
-        /// Bytes of the locked file.
+        /// Size of the encrypted file, in bytes.
         bytes: u64,
-        /// Its hash.
+        /// Hash of the encrypted file.
         hash: FileHash,
     },
 }
 
-/// Where somebody can be reached.
+/// The addresses at which a user can be reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Presence {
-    /// Directly; the best first.
+    /// Direct addresses, in order of preference.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<Address>,
-    /// Through this node.
+    /// The node that relays connections to the user.
     pub node: Option<NodeId>,
 }
 
 impl Presence {
-    /// Whether the user cannot be reached at all.
+    /// Returns whether the user has neither a direct address nor a relay.
     pub fn is_nowhere(&self) -> bool {
         self.addresses.is_empty() && self.node.is_none()
     }
 }
 
-/// The result of a command on letters.
+/// The result of an inbox command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LetterDone {
-    /// The number and state of the letter; none if the command was about no letter.
+    /// The affected item's number and state, or `None` if the command did not involve an item.
     pub letter: Option<(u64, LetterState)>,
 }
 
-/// Body of `POST /api/v1/letters`, signed.
+/// Signed request body of `POST /api/v1/letters`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LetterRequest {
-    /// Asks the owner of a locked picture for views.
+    /// Request views from the owner of an encrypted image.
     Request {
-        /// The whole header of the picture, in base64.
+        /// The image's complete header, base64-encoded.
         header: String,
-        /// How many views.
+        /// Number of views to request.
         views: u64,
     },
-    /// Offers a picture of the caller's own.
+    /// Offer an image that you own.
     Offer {
-        /// The whole header of the picture, in base64.
+        /// The image's complete header, base64-encoded.
         header: String,
-        /// To whom.
+        /// The recipient.
         to: UserId,
-        /// Bytes of the locked file.
+        /// Size of the encrypted file, in bytes.
         bytes: u64,
-        /// Its hash.
+        /// Hash of the encrypted file.
         hash: FileHash,
-        /// What the cluster keeps of it. Without this, it is fetched from the caller's machine only.
+        /// The blob stored in the cluster. If omitted, the image can only be fetched from your machine.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         kept: Option<KeptOffer>,
     },
-    /// The owner gives the views that somebody asked for.
+    /// Approve a request for views of your image.
     Approve {
-        /// The letter.
+        /// The inbox item number.
         number: u64,
-        /// How many; as many as were asked for, if it does not say.
+        /// Number of views to grant. Defaults to the number requested.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         views: Option<u64>,
     },
-    /// Whoever wrote the letter takes it back, or whoever has it says no.
+    /// Withdraw an item that you sent, or decline one that you received.
     Close {
-        /// The letter.
+        /// The inbox item number.
         number: u64,
     },
-    /// The caller has the offered picture now.
+    /// Mark an offered image as fetched.
     Fetched {
-        /// The letter.
+        /// The inbox item number.
         number: u64,
     },
-    /// The caller can be reached there for three minutes; nowhere means not any more.
+    /// Publish your addresses for three minutes. An empty presence marks you as offline.
     Appear(Presence),
 }
 
-/// Answer to it.
+/// Response body of `POST /api/v1/letters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LetterAnswer {
-    /// Entries of the log up to and including what was done.
+    /// Commit index of the operation.
     pub commit: u64,
-    /// The letter's number; none where it was about no letter.
+    /// The inbox item number. Null if the operation did not involve an item.
     pub number: Option<u64>,
-    /// What has become of the letter.
+    /// The item's resulting state.
     pub state: Option<LetterState>,
 }
 
-/// Answer of `GET /api/v1/letters`, signed: what the caller has written and what came for the caller.
+/// Response body of the signed `GET /api/v1/letters`: the inbox items that you sent and received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Letters {
-    /// Entries of the log that the answer comes from.
+    /// Commit index at which the items were read.
     pub commit: u64,
-    /// The oldest first.
+    /// The inbox items, oldest first.
     pub letters: Vec<Letter>,
-    /// Whether there are more: ask again with `after=` the last number.
+    /// Whether more items exist. To get the next page, pass the last number as `after=`.
     pub more: bool,
 }
 
-/// A letter, as one of the two sees it.
+/// An inbox item, as seen by its sender or recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Letter {
-    /// Its number, which no other letter ever has.
+    /// The item number. Numbers are never reused.
     pub number: u64,
-    /// Who wrote it.
+    /// The sender.
     pub from: User,
-    /// Whom it is for. Who asks for views learns whose picture it is only when they are given.
+    /// The recipient. Hidden from the sender of a request until the request is approved.
     pub to: Option<User>,
-    /// The picture.
+    /// The image.
     pub image: ImageId,
-    /// When it was written.
+    /// Creation time.
     pub at: Date,
-    /// Until when it is kept.
+    /// Expiry time.
     pub until: Date,
-    /// What it is about.
+    /// The item kind: request or offer.
     pub matter: Matter,
-    /// What has become of it.
+    /// The item's current state.
     pub state: LetterState,
-    /// The name of the original, encrypted to whom the letter is for, in base64.
+    /// The original's file name, encrypted to the recipient and base64-encoded.
     pub name: String,
-    /// Views that the reader of an offered picture has left.
+    /// For an offer, the recipient's remaining views.
     pub left: Option<u64>,
-    /// Where the writer of an offer can be reached now.
+    /// For an offer, the sender's current addresses.
     #[serde(default, deserialize_with = "if_known")]
     pub presence: Option<Presence>,
-    /// What the cluster keeps of an offered picture.
+    /// For an offer, the blob stored in the cluster.
     #[serde(default, deserialize_with = "if_known", skip_serializing_if = "Option::is_none")]
     pub kept: Option<KeptOffer>,
 }
 
-/// The routes, in one place for both sides.
+/// HTTP routes for the inbox and the relay, shared by the client and the server.
 pub mod route {
-    /// `GET`: the caller's [`Letters`](super::Letters); `POST`: a [`LetterRequest`](super::LetterRequest).
+    /// `GET` lists the caller's inbox as an [`Letters`](super::Letters). `POST` takes an
+    /// [`LetterRequest`](super::LetterRequest).
     pub const LETTERS: &str = "/api/v1/letters";
-    /// `GET`, signed: the connection becomes a line to another user.
+    /// `GET` (signed): upgrades the connection to a relay to another user.
     pub const JOINT: &str = "/api/v1/joint";
 }

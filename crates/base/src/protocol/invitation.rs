@@ -1,9 +1,9 @@
-//! The line that an administrator sends to somebody who is to join the cluster: the person's name, the secret of the invitation, where the
-//! cluster is, and how to recognise it.
+//! Invitation codes. An administrator sends a code to a new user; it contains the user name, the invitation secret, the
+//! node addresses and the CA fingerprint.
 //!
-//! The line travels by mail and messengers. So it is one word of lower-case letters and digits: nothing in it is rewritten, or taken for a
-//! link. It says how long it is, and has a checksum. So it is found in the text around it, put together again if a mail program has broken
-//! it, and recognised if a part is missing.
+//! Codes are sent by email and chat, so each is a single lowercase alphanumeric word that those clients neither rewrite
+//! nor turn into a link. A length prefix and a checksum let the parser extract a code from surrounding text, rejoin it
+//! after line wrapping, and detect truncation.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,34 +19,34 @@ use crate::protocol::address::Address;
 use crate::protocol::codec;
 use crate::protocol::user::{Date, check_name};
 
-/// The first letters of every line.
+/// The prefix of every invitation code.
 pub const BEGINNING: &str = "imagecloud";
 
-/// The most addresses in a line. Whoever has joined learns the others.
+/// Maximum number of addresses in a code. The client discovers the remaining nodes after joining.
 const MOST_NODES: usize = 6;
 
-/// Bytes of an invitation's secret.
+/// Length of an invitation secret, in bytes.
 pub const SECRET_BYTES: usize = 24;
 
-/// Bytes before the content: two for its length, and the checksum.
+/// Header length: a two-byte payload length and the checksum.
 const HEAD_BYTES: usize = 2 + CHECKSUM_BYTES;
 const CHECKSUM_BYTES: usize = 4;
 
-/// An invitation for one person.
+/// An invitation for one user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InvitationLine {
-    /// The only name under which the invitation registers somebody.
+    /// The only user name that this invitation can register.
     pub name: String,
     pub secret: [u8; SECRET_BYTES],
-    /// When the invitation ends.
+    /// Expiry time.
     pub until: Date,
-    /// Recognises the authority that signs the certificates of the nodes.
+    /// Fingerprint of the CA that signs the node certificates.
     pub authority: Fingerprint,
-    /// Where the nodes are reached with TLS, the best address first.
+    /// The nodes' TLS addresses, in order of preference.
     pub nodes: Vec<Address>,
 }
 
-/// The first half of the BLAKE3 hash of a certificate. Nobody can make another certificate with the same one.
+/// The first half of a certificate's BLAKE3 hash. Forging a matching certificate is infeasible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint([u8; 16]);
 
@@ -56,18 +56,18 @@ impl Fingerprint {
     }
 }
 
-/// The text of an invitation's secret, which is shown to a node.
+/// Encodes an invitation secret in the form presented to a node.
 pub fn secret_text(secret: &[u8; SECRET_BYTES]) -> String {
     BASE64_STANDARD.encode(secret)
 }
 
-/// The forms of a line's content. Add new ones at the end.
+/// The payload formats. Append new variants at the end.
 #[derive(Serialize, Deserialize)]
 enum Content {
     First(InvitationLine),
 }
 
-/// Why there is no invitation in a text.
+/// An error parsing an invitation code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NoInvitation {
     #[error("there is no invitation in it: one begins with \"{BEGINNING}\"; copy the whole line that you got")]
@@ -94,14 +94,15 @@ impl fmt::Display for InvitationLine {
 impl FromStr for InvitationLine {
     type Err = NoInvitation;
 
-    /// Finds the invitation in a text, whatever stands around it, and in whichever pieces it has arrived.
+    /// Extracts an invitation code from `text`, ignoring surrounding text and line breaks.
     fn from_str(text: &str) -> Result<Self, NoInvitation> {
-        // Line breaks, the marks of quoted mail and invisible characters go. Where the line ends, its length says.
+        // Strip line breaks, email quote markers and invisible characters. The length prefix determines where the code
+        // ends.
         let text: String =
             text.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_uppercase()).collect();
         let beginning = BEGINNING.to_ascii_uppercase();
         let mut found = Err(NoInvitation::Missing);
-        // The text around the line may have the same letters.
+        // The prefix may also occur in the surrounding text, so try every match.
         for (place, _) in text.match_indices(&beginning) {
             found = decode(&text[place + beginning.len()..]);
             if found.is_ok() {
@@ -112,10 +113,10 @@ impl FromStr for InvitationLine {
     }
 }
 
-/// Decodes the content at the beginning of `digits`, which may go on behind it.
+/// Decodes the payload at the start of `digits`, ignoring any trailing characters.
 fn decode(digits: &str) -> Result<InvitationLine, NoInvitation> {
     let bytes = |count: usize| BASE32_NOPAD.decode(digits.as_bytes().get(..(count * 8).div_ceil(5))?).ok();
-    // Eight digits are five whole bytes.
+    // Eight base32 digits encode exactly five bytes.
     let [high, low, ..] = bytes(5).ok_or(NoInvitation::Incomplete)?[..] else { return Err(NoInvitation::Incomplete) };
     let length = usize::from(u16::from_be_bytes([high, low]));
     let whole = bytes(HEAD_BYTES + length).ok_or(NoInvitation::Incomplete)?;
@@ -124,7 +125,7 @@ fn decode(digits: &str) -> Result<InvitationLine, NoInvitation> {
         return Err(NoInvitation::Incomplete);
     }
     let Content::First(line) = codec::decode(content).map_err(|_| NoInvitation::Newer)?;
-    // Anybody can make a line, and the name in it is shown at the terminal.
+    // Codes are untrusted input and the name is printed to the terminal, so validate it.
     if check_name(&line.name).is_err() { Err(NoInvitation::Incomplete) } else { Ok(line) }
 }
 

@@ -1,4 +1,4 @@
-//! The messages between a client and the nodes about one image job.
+//! Client-to-node messages for image jobs.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,13 +6,13 @@ use utoipa::ToSchema;
 use crate::id::{Load, NodeId, RequestId};
 use crate::protocol::status::{Leadership, NodeState};
 
-/// What is to be done with an image.
+/// The operation to perform on an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Operation {
-    /// Hide the encrypted original in an Access Denied picture.
+    /// Encrypt the original and embed it in an Access Denied image.
     Seal,
-    /// Write names and a quota into the lowest bits of the picture itself.
+    /// Embed user names and a quota in the image's least significant bits.
     Label,
 }
 
@@ -25,20 +25,20 @@ impl std::fmt::Display for Operation {
     }
 }
 
-/// A request as it is announced to **all** nodes, before the image is sent to one of them.
+/// A job request, announced to **all** nodes before the image is uploaded to one of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EncryptionRequest {
-    /// The same in every attempt.
+    /// The request ID, unchanged across retries.
     pub request_id: RequestId,
-    /// What is to be done.
+    /// The operation to perform.
     pub operation: Operation,
     /// Size of the image in bytes.
     pub size_bytes: u64,
 }
 
-/// Body of `POST /api/v1/announcements`: the requests that were waiting when the client wrote, at most
-/// [`Announcement::LIMIT`]. The answer is a list of [`EncryptionResponse`] in the same order.
+/// Request body of `POST /api/v1/announcements`: a batch of at most [`Announcement::LIMIT`] pending job requests. The
+/// response is a list of [`EncryptionResponse`] in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Announcement {
@@ -47,95 +47,100 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// The most requests in one announcement.
+    /// Maximum number of requests in one announcement.
     pub const LIMIT: usize = 256;
 }
 
-/// What a node answers to an announcement.
+/// A node's response to an announced request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct EncryptionResponse {
-    /// The announced request.
+    /// The ID of the announced request.
     pub request_id: RequestId,
-    /// Who answers.
+    /// The responding node.
     pub node: NodeId,
-    /// Whether it takes jobs (only an Active node does).
+    /// The node's state. Only Active nodes accept jobs.
     pub state: NodeState,
-    /// Its load.
+    /// The node's load.
     pub load: Load,
-    /// The confirmed coordinator that it knows.
+    /// The confirmed coordinator known to the node.
     pub coordinator: Option<Leadership>,
-    /// From the coordinator only: the node that shall do the job.
+    /// The node assigned to run the job. Set only by the coordinator.
     pub placement: Option<NodeId>,
 }
 
-/// How a sealed image is written.
+/// The output encoding of an encrypted image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SealForm {
-    /// Huffman-coded: about 1.04 times the payload. The default.
+    /// Huffman-coded: about 1.04 times the payload size. The default.
     #[default]
     Compact,
-    /// Stored blocks: twice the payload, several times as fast.
+    /// Uncompressed blocks: twice the payload size, but several times faster.
     Stored,
 }
 
-/// The label that `client label` writes and `client read-label` reads: the JSON `{"usernames":[…],"quota":n}`, fields in this order.
+/// The label written by `client label` and read by `client read-label`. Encoded as the JSON
+/// `{"usernames":[…],"quota":n}`, with the fields in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Label {
-    /// The users who may look at the picture.
+    /// The users allowed to view the image.
     pub usernames: Vec<String>,
-    /// How often.
+    /// The number of views allowed.
     pub quota: u64,
 }
 
-/// Routes and header names of the HTTP interface, in one place for both sides.
+/// HTTP routes and header names, shared by the client and the server.
 pub mod route {
     /// `POST`: an [`Announcement`](super::Announcement).
     pub const ANNOUNCEMENTS: &str = "/api/v1/announcements";
     /// `POST`: image bytes in, sealed PNG out. Query: `form=compact|stored`, `name=FILE`.
     pub const SEAL: &str = "/api/v1/images/seal";
-    /// `POST`: image bytes in, labelled PNG out. Query: `to=alice,bob`, `quota=5`.
+    /// `POST`: image bytes in, labeled PNG out. Query: `to=alice,bob`, `quota=5`.
     pub const LABEL: &str = "/api/v1/images/label";
     /// `GET`: a [`NodeStatus`](crate::protocol::status::NodeStatus).
     pub const STATUS: &str = "/api/v1/status";
-    /// `GET`: the node's [`Event`](crate::protocol::event::Event)s with `seq` ≥ `?since=N`, oldest first, at most 1,024.
+    /// `GET`: the node's [`Event`](crate::protocol::event::Event)s with `seq` ≥ `?since=N`, oldest first, at most
+    /// 1,024.
     pub const EVENTS: &str = "/api/v1/events";
-    /// `GET`: the [`ElectionResult`](crate::protocol::election::ElectionResult)s that stand in the log, at most 64, the oldest first.
+    /// `GET`: up to 64 [`ElectionResult`](crate::protocol::election::ElectionResult)s recorded in the log, oldest
+    /// first.
     pub const ELECTIONS: &str = "/api/v1/cluster/elections";
-    /// `GET`: the [`LogEnd`](crate::protocol::log::LogEnd) of this node. Query: `last=20`, `all=true`.
+    /// `GET`: the [`LogEnd`](crate::protocol::log_tail::LogEnd) of this node. Query: `last=20`, `all=true`.
     pub const LOG: &str = "/api/v1/cluster/log";
-    /// `POST`: the cluster works like its newest release from now on. Answer: [`Upgraded`](crate::protocol::status::Upgraded).
+    /// `POST`: raises the cluster version to the newest supported one. Response:
+    /// [`Upgraded`](crate::protocol::status::Upgraded).
     pub const UPGRADE: &str = "/api/v1/cluster/upgrade";
-    /// `POST`: a [`FailCommand`](crate::protocol::sync::FailCommand) to the node that shall fail.
+    /// `POST`: simulates a failure of this node. Body: a [`FailCommand`](crate::protocol::state_sync::FailCommand).
     pub const FAIL: &str = "/api/v1/node/fail";
-    /// `POST`: the node stands by from now on. Answer: a [`StandbyAnswer`](crate::protocol::status::StandbyAnswer).
+    /// `POST`: puts the node in standby. Response: a [`StandbyAnswer`](crate::protocol::status::StandbyAnswer).
     pub const SHUTDOWN: &str = "/api/v1/node/shutdown";
-    /// `POST`: a node that stands by takes part again. Answer: a [`StandbyAnswer`](crate::protocol::status::StandbyAnswer).
+    /// `POST`: takes the node out of standby. Response: a [`StandbyAnswer`](crate::protocol::status::StandbyAnswer).
     pub const RESTART: &str = "/api/v1/node/restart";
-    /// `GET`, `POST`: the [`LinkFault`](crate::protocol::fault::LinkFault)s of the node's links; a new list replaces the old one.
+    /// `GET`, `POST`: the node's [`LinkFault`](crate::protocol::network_faults::LinkFault)s. A posted list replaces the
+    /// previous one.
     pub const FAULTS: &str = "/api/v1/faults";
-    /// `GET`: the description of all routes, OpenAPI 3.1.
+    /// `GET`: the OpenAPI 3.1 specification.
     pub const OPENAPI: &str = "/api/v1/openapi.json";
-    /// `GET`: the process runs. Never depends on a quorum.
+    /// `GET`: liveness probe. Never depends on a quorum.
     pub const LIVEZ: &str = "/livez";
-    /// `GET`: the node's figures, for Prometheus.
+    /// `GET`: Prometheus metrics.
     pub const METRICS: &str = "/metrics";
-    /// `GET`: the node takes jobs.
+    /// `GET`: readiness probe for image jobs.
     pub const READYZ: &str = "/readyz";
-    /// `GET`: the node also reads and writes the store.
+    /// `GET`: readiness probe that also covers key-value reads and writes.
     pub const READYZ_FOR_STORE: &str = "/readyz?for=store";
-    /// Request header: the cluster that the caller means, by the name in its authority's certificate. A node of another cluster refuses the
-    /// call.
+    /// Request header: the intended cluster's name, as in its CA certificate. Nodes of other clusters reject the
+    /// request.
     pub const CLUSTER: &str = "x-cluster";
-    /// Request header: the [`RequestId`](crate::id::RequestId); a repeated one is answered without a second job.
+    /// Request header: the [`RequestId`](crate::id::RequestId). A retry with the same ID does not run the job again.
     pub const REQUEST_ID: &str = "idempotency-key";
-    /// Response header: the node that did the job.
+    /// Response header: the node that ran the job.
     pub const NODE: &str = "x-node";
-    /// Header: the address of the leader, if another node has answered. Calls that go there directly save a hop.
+    /// Header: the leader's address, if another node handled the request. Sending requests there directly saves a hop.
     pub const LEADER: &str = "x-leader";
-    /// Response header: time from admission to the finished answer, in microseconds.
+    /// Response header: time from admission to completion, in microseconds.
     pub const JOB_MICROS: &str = "x-job-micros";
-    /// Response header: `true` if the answer comes from the cache of repeated ids.
+    /// Response header: `true` if the response came from the deduplication cache.
     pub const REPEATED: &str = "x-repeated";
 }

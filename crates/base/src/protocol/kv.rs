@@ -1,6 +1,7 @@
-//! The key-value store over HTTP: JSON bodies, answers and routes.
+//! The key-value store's HTTP API: JSON request and response bodies, and routes.
 //!
-//! Keys are UTF-8 here. A readable value ([`text_of`]) travels as text in `value`, any other one as base64 in `value_base64`.
+//! Keys are UTF-8 in this API. Printable values (see [`text_of`]) are sent as text in `value`, and all others as base64
+//! in `value_base64`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -12,29 +13,31 @@ use crate::id::RequestId;
 use crate::protocol::ledger::{Expectation, KeyValue, KvOperation, KvResult};
 use crate::protocol::problem::Problem;
 
-/// The default limit for the length of a key, in bytes: 4 KiB.
+/// Default key length limit: 4 KiB.
 pub const KEY_LIMIT_BYTES: usize = 4 << 10;
-/// The default limit for the length of a value, in bytes: 1 MiB.
+/// Default value size limit: 1 MiB.
 pub const VALUE_LIMIT_BYTES: usize = 1 << 20;
-/// The highest key limit that a configuration may set, in bytes. Such a key still fits into a URL path when every byte is percent-encoded.
+/// Upper bound for the configurable key limit, in bytes. A key of this length fits in a URL path even if fully
+/// percent-encoded.
 pub const MOST_KEY_BYTES: usize = 16 << 10;
-/// The highest value limit that a configuration may set, in bytes. Such a value still fits into one frame between nodes, with all that
-/// travels around it.
+/// Upper bound for the configurable value limit, in bytes. A value of this size fits in one frame between nodes,
+/// including overhead.
 pub const MOST_VALUE_BYTES: usize = 1536 << 10;
-/// Most operations in one request.
+/// Maximum number of operations per request.
 pub const OPERATIONS_LIMIT: usize = 256;
-/// How many bytes a request may have beyond one value of the largest size, for keys and small values. The whole request must fit into one
-/// log entry.
+/// Request size allowance for keys and small values, on top of one maximum-size value. The entire request must fit in
+/// one log entry.
 pub const BESIDE_VALUE_BYTES: usize = 64 << 10;
 
-/// Returns the value as text if it is UTF-8 and has no control characters except tabs and line ends. JSON writes six bytes for any other
-/// control character.
+/// Returns the value as text if it is UTF-8 with no control characters other than tabs and line endings. JSON would
+/// expand any other control character to six bytes.
 pub fn text_of(value: &[u8]) -> Option<&str> {
     let is_plain = |character: char| !character.is_control() || matches!(character, '\t' | '\r' | '\n');
     std::str::from_utf8(value).ok().filter(|text| text.chars().all(is_plain))
 }
 
-/// Returns the two JSON fields of a value, of which one is set: the text if [`text_of`] finds one, else the base64.
+/// Returns the `value` and `value_base64` fields. Exactly one is set, depending on whether [`text_of`] accepts the
+/// value.
 pub fn text_or_base64(value: &[u8]) -> (Option<String>, Option<String>) {
     match text_of(value) {
         Some(text) => (Some(text.to_owned()), None),
@@ -42,31 +45,31 @@ pub fn text_or_base64(value: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Answer to a write.
+/// The response to a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Written {
-    /// Entries of the log up to and including the write.
+    /// Commit index of the write: the number of log entries up to and including it.
     pub commit: u64,
-    /// The ledger's revision after it.
+    /// The ledger revision after the write.
     pub revision: u64,
-    /// What came of each operation.
+    /// The result of each operation.
     pub results: Vec<KvResult>,
 }
 
-/// Answer to a list.
+/// The response to a list request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Listed {
-    /// Entries of the log that the answer comes from.
+    /// Commit index at which the list was read.
     pub commit: u64,
-    /// The ledger's revision.
+    /// The ledger revision.
     pub revision: u64,
-    /// Keys in order.
+    /// The items, sorted by key.
     pub items: Vec<Item>,
-    /// Whether there are more: ask again with `after=` the last key.
+    /// Whether more items exist. To get the next page, pass the last key as `after=`.
     pub more: bool,
 }
 
-/// A key with its value.
+/// A key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Item {
     /// The key.
@@ -74,25 +77,25 @@ pub struct Item {
     /// The value, if it is UTF-8 without control characters other than tab, line feed and carriage return.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// The value in base64, if it is not.
+    /// The base64-encoded value, if it cannot be sent as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// Revision in which the key was made.
+    /// The revision at which the key was created.
     pub create_revision: u64,
-    /// Revision of its last change.
+    /// The revision at which the key was last modified.
     pub mod_revision: u64,
-    /// Changes since it was made.
+    /// Number of writes since the key was created.
     pub version: u64,
-    /// When it is gone, in milliseconds since 1970.
+    /// Expiry time, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
 }
 
 impl Item {
-    /// The value's bytes.
+    /// Returns the decoded value.
     ///
     /// # Errors
-    /// `value_base64` is not base64.
+    /// Fails if `value_base64` is not valid base64.
     pub fn bytes(&self) -> Result<Vec<u8>, String> {
         match (&self.value, &self.value_base64) {
             (Some(text), _) => Ok(text.clone().into_bytes()),
@@ -117,22 +120,22 @@ impl From<KeyValue> for Item {
     }
 }
 
-/// One event of `GET /api/v1/watch`.
+/// An event streamed by `GET /api/v1/watch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Changed {
     /// The revision of the change.
     pub revision: u64,
     /// The key.
     pub key: String,
-    /// What it is now; none if it is gone.
+    /// The key's new value and metadata. Null if the key was deleted or has expired.
     pub item: Option<Item>,
 }
 
-/// Body of `POST /api/v1/kv`: operations that are done all together or not at all.
+/// Request body of `POST /api/v1/kv`: operations that are applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Batch {
-    /// The operations, in their order.
+    /// The operations, applied in order.
     pub operations: Vec<BatchOperation>,
 }
 
@@ -147,49 +150,49 @@ pub enum BatchOperation {
         /// The value as text.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         value: Option<String>,
-        /// The value in base64, in place of `value`.
+        /// The base64-encoded value, as an alternative to `value`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         value_base64: Option<String>,
-        /// Time after which the key is gone, in milliseconds.
+        /// Time to live, in milliseconds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expires_in_ms: Option<u64>,
     },
-    /// Removes a key.
+    /// Deletes a key.
     Delete {
         /// The key.
         key: String,
     },
-    /// Lets the batch fail unless the key is as said; exactly one of the conditions.
+    /// Fails the batch unless the key meets a condition. Set exactly one condition.
     Require {
         /// The key.
         key: String,
-        /// It is there (true) or not (false).
+        /// Require the key to exist (true) or not exist (false).
         #[serde(default, skip_serializing_if = "Option::is_none")]
         present: Option<bool>,
-        /// It was last changed in this revision.
+        /// Require the key to have been last modified at this revision.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mod_revision: Option<u64>,
-        /// It has this value, which is text; for any other, name its `mod_revision`.
+        /// Require this text value. For binary values, use `mod_revision`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         value: Option<String>,
     },
-    /// Adds to a number.
+    /// Increments an integer value.
     Add {
         /// The key.
         key: String,
-        /// What is added.
+        /// The amount to add.
         by: i64,
-        /// The least value that may come out.
+        /// The minimum allowed result.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         floor: Option<i64>,
     },
 }
 
 impl BatchOperation {
-    /// The operation as it goes into the log.
+    /// Converts the operation to its log representation.
     ///
     /// # Errors
-    /// A `put` needs exactly one value, and a `require` exactly one condition. The message says in one line what to do.
+    /// Returns a one-line message unless a `put` has exactly one value and a `require` has exactly one condition.
     pub fn into_operation(self) -> Result<KvOperation, String> {
         Ok(match self {
             BatchOperation::Put { key, value, value_base64, expires_in_ms } => {
@@ -218,11 +221,11 @@ impl BatchOperation {
     }
 }
 
-/// Body of `POST /api/v1/bulk`: requests that are answered together, but done each for itself.
+/// Request body of `POST /api/v1/bulk`: independent requests that share one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Bulk {
-    /// The requests. All are answered when the slowest is done.
+    /// The requests. The response is sent after all of them complete.
     pub requests: Vec<BulkRequest>,
 }
 
@@ -234,109 +237,109 @@ pub enum BulkRequest {
     Read {
         /// The key.
         key: String,
-        /// Answer from the node's own state, which may lag behind.
+        /// Read the node's local state, which may be stale.
         #[serde(default)]
         stale: bool,
     },
-    /// Does all of these operations or none, as a [`Batch`] does.
+    /// Applies the operations atomically, like a [`Batch`].
     Write {
-        /// The `idempotency-key` of this write: the same in every attempt.
+        /// The `idempotency-key` of this write, unchanged across retries.
         id: RequestId,
-        /// The operations, in their order.
+        /// The operations, applied in order.
         operations: Vec<BatchOperation>,
     },
 }
 
-/// Answer to a [`Bulk`].
+/// The response to a [`Bulk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BulkAnswers {
-    /// What came of each request, in their order.
+    /// The result of each request, in request order.
     pub answers: Vec<BulkAnswer>,
 }
 
-/// What came of one request of a [`Bulk`].
+/// The result of one request in a [`Bulk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BulkAnswer {
-    /// A key was read.
+    /// The read succeeded.
     Read {
-        /// Entries of the log that the answer comes from.
+        /// Commit index at which the key was read.
         commit: u64,
-        /// The ledger's revision.
+        /// The ledger revision.
         revision: u64,
-        /// The key and its value; none if there is no such key.
+        /// The key and its value. Null if the key does not exist.
         item: Option<Item>,
     },
-    /// The operations are done.
+    /// The write succeeded.
     Written(Written),
-    /// Why this request was not done.
+    /// The request failed.
     Refused(Problem),
 }
 
-/// Answer of `GET /api/v1/cluster/hash`.
+/// Response body of `GET /api/v1/cluster/hash`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StateHash {
-    /// Entries that this node has applied.
+    /// Number of log entries that this node has applied.
     pub commit: u64,
-    /// BLAKE3-256 of everything that they add up to, in hexadecimal.
+    /// Hex-encoded BLAKE3-256 hash of the resulting state.
     pub hash: String,
 }
 
-/// Routes and headers of the key-value store, in one place for both sides.
+/// HTTP routes and headers of the key-value store, shared by the client and the server.
 pub mod route {
     use std::borrow::Cow;
     use std::str::Utf8Error;
 
     use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-    /// `GET` lists, `POST` takes a [`Batch`](super::Batch).
+    /// `GET` lists keys. `POST` applies a [`Batch`](super::Batch).
     pub const KV: &str = "/api/v1/kv";
-    /// One key: `GET`, `PUT`, `DELETE`, and `POST` to add.
+    /// A single key: `GET`, `PUT`, `DELETE`, or `POST` to increment.
     pub const KEY: &str = "/api/v1/kv/{key}";
     /// `POST`: a [`Bulk`](super::Bulk).
     pub const BULK: &str = "/api/v1/bulk";
     /// `GET`: a [`StateHash`](super::StateHash).
     pub const HASH: &str = "/api/v1/cluster/hash";
-    /// `GET`: server-sent events, a [`Changed`](super::Changed) each. Query: `prefix=`, `after=REVISION`.
+    /// `GET`: a stream of [`Changed`](super::Changed) values as server-sent events. Query: `prefix=`, `after=REVISION`.
     pub const WATCH: &str = "/api/v1/watch";
-    /// Returns the URL path of a key. None for the keys `.` and `..`: URL parsers take them for steps within the path, even when they are
-    /// percent-encoded.
+    /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even
+    /// when percent-encoded.
     pub fn of_key(key: &str) -> Option<String> {
         let is_step = |part: &str| matches!(part, "." | "..");
         if is_step(key) {
             return None;
         }
-        // The slashes of an ordinary key stay readable. If slashes are doubled, or stand around `.` or `..`, all are percent-encoded,
-        // because an HTTP library might normalise the path.
+        // Leave slashes unescaped for readability, unless the key has empty or dot segments that an HTTP library might
+        // normalize.
         let is_plain = key.split('/').all(|part| !part.is_empty() && !is_step(part));
         Some(format!("{KV}/{}", utf8_percent_encode(key, if is_plain { ENCODED_EXCEPT_SLASHES } else { ENCODED })))
     }
 
-    /// Returns the key in a URL path.
+    /// Extracts the key from a URL path.
     ///
     /// # Errors
-    /// The percent-decoded key is not UTF-8.
+    /// Fails if the percent-decoded key is not valid UTF-8.
     pub fn key_of(path: &str) -> Result<Cow<'_, str>, Utf8Error> {
         let coded = path.strip_prefix(KV).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
         percent_decode_str(coded).decode_utf8()
     }
 
-    /// The characters that are percent-encoded in the path of an ordinary key. Slashes are not among them.
+    /// Characters to percent-encode when a key's slashes are preserved.
     const ENCODED_EXCEPT_SLASHES: &AsciiSet = &ENCODED.remove(b'/');
-    /// The characters that are percent-encoded if the key must be a single segment of the path. Slashes are among them.
+    /// Characters to percent-encode when a key must be a single path segment. Includes the slash.
     const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-    /// Response header: entries of the log that the answer comes from.
+    /// Response header: the commit index that the response reflects.
     pub const COMMIT: &str = "x-commit";
-    /// Response header: the ledger's revision.
+    /// Response header: the ledger revision.
     pub const REVISION: &str = "x-revision";
-    /// Response header of a single value: revision in which the key was made.
+    /// Response header for a single key: the revision at which it was created.
     pub const CREATE_REVISION: &str = "x-create-revision";
-    /// Response header of a single value: revision of its last change.
+    /// Response header for a single key: the revision at which it was last modified.
     pub const MOD_REVISION: &str = "x-mod-revision";
-    /// Response header of a single value: changes since it was made.
+    /// Response header for a single key: the number of writes since it was created.
     pub const VERSION: &str = "x-version";
-    /// Response header of a single value that expires: when it is gone, in milliseconds since 1970.
+    /// Response header for a single key with a TTL: its expiry time, in Unix milliseconds.
     pub const EXPIRES: &str = "x-expires-unix-ms";
 }
 
@@ -377,7 +380,8 @@ mod tests {
         }
     }
 
-    /// The server finds the same key in the path that the client put into the URL, however an HTTP library normalises URLs.
+    /// The server must decode the same key that the client encoded, regardless of URL normalization by the HTTP
+    /// library.
     #[test]
     fn every_key_round_trips_through_its_url() {
         let round_trips = |key: &str| {
@@ -428,7 +432,8 @@ mod tests {
         });
     }
 
-    /// A control character takes six bytes as JSON text. Sent as text, such a value would exceed what readers of lists and events accept.
+    /// A control character expands to six bytes in JSON. As text, such a value would exceed the size limits of list and
+    /// watch clients.
     #[test]
     fn a_value_with_control_characters_is_sent_as_base64() {
         assert_eq!(text_of(b"a\tb\r\nc"), Some("a\tb\r\nc"));

@@ -1,4 +1,4 @@
-//! The commands of the ledger as they stand in the log, and their results.
+//! Ledger commands as stored in the log, and their results.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,59 +11,59 @@ use crate::protocol::rights::{ImageAction, ImageCommand, ImageDone};
 use crate::protocol::share_links::{LinkAction, LinkCommand};
 use crate::protocol::user::{Signed, UserCommand};
 
-/// Milliseconds since 1970, set by the leader. Stamps never decrease along the log. The ledger itself reads no clock.
+/// A timestamp assigned by the leader, in Unix milliseconds. Timestamps never decrease along the log, and the ledger
+/// never reads a clock itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Stamp(pub u64);
 
-/// Who sent a command. A request id belongs to its caller, so two callers may use the same one.
+/// The sender of a command. Request IDs are scoped to the caller, so two callers may use the same ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Caller {
-    /// Anyone who can reach the port.
+    /// An unauthenticated caller.
     #[default]
     Anyone,
-    /// A caller who has shown the admin token.
+    /// A caller authenticated with the admin token.
     Administrator,
-    /// A user. The node that got the request has checked the signature.
+    /// A user whose signature was verified by the receiving node.
     User(UserId),
 }
 
-/// A write, as it stands in the log. The leader has put a [`Stamp`] beside it.
+/// A write as stored in the log, where the leader pairs it with a [`Stamp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     pub caller: Caller,
-    /// The same in every attempt of this request.
+    /// The request ID, unchanged across retries.
     pub id: RequestId,
-    /// The command.
     pub request: Request,
 }
 
-/// The command of a write; each variant is for one table. Add new variants at the end: on disk a variant is its number.
+/// The body of a write, with one variant per table. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Operations on the key-value table, all of them or none.
+    /// An atomic batch of key-value operations.
     Kv(Vec<KvOperation>),
-    /// A command on the table of users, with the signature of the caller.
+    /// A user table command, with the caller's signature metadata.
     User {
-        /// None if an administrator asks.
+        /// `None` for administrator requests.
         signed: Option<Signed>,
         command: UserCommand,
     },
-    /// A command on the table of images.
+    /// An image table command.
     Image(Box<ImageCommand>),
-    /// A command on the table of letters.
+    /// An inbox table command.
     Letter(Box<LetterCommand>),
-    /// A command on the table of links.
+    /// A share link table command.
     Link(Box<LinkCommand>),
 }
 
 impl Write {
-    /// A write to the key-value table by [`Caller::Anyone`].
+    /// Creates a key-value write from [`Caller::Anyone`].
     pub fn kv(id: RequestId, operations: Vec<KvOperation>) -> Write {
         Write { caller: Caller::Anyone, id, request: Request::Kv(operations) }
     }
 
-    /// The operations on the key-value table; empty for a write to another table.
+    /// Returns the key-value operations, or an empty slice for other tables.
     pub fn operations(&self) -> &[KvOperation] {
         match &self.request {
             Request::Kv(operations) => operations,
@@ -71,7 +71,7 @@ impl Write {
         }
     }
 
-    /// About how many bytes the write may add to the ledger: keys and values, names, rights.
+    /// Estimates how many bytes the write may add to the ledger, including keys, values, names and rights.
     pub fn size_bytes(&self) -> usize {
         match &self.request {
             Request::Kv(operations) => operations.iter().map(KvOperation::size_bytes).sum(),
@@ -83,9 +83,7 @@ impl Write {
         }
     }
 
-    /// Whether the write is done even when the ledger is full: it only deletes keys, expels a user, replaces a user's keys, or closes a
-    /// letter or a link.
-    /// Whether somebody opens a picture with it, or changes a right to one that is known.
+    /// Returns whether the write opens an image or revokes a right to one.
     pub fn is_view(&self) -> bool {
         match &self.request {
             Request::Image(command) => matches!(command.action, ImageAction::View | ImageAction::Revoke { .. }),
@@ -94,7 +92,8 @@ impl Write {
         }
     }
 
-    /// Whether a full ledger takes it: it only takes away.
+    /// Returns whether the write is allowed when the ledger is full: it only deletes keys, expels a user, replaces a
+    /// user's keys, or closes an inbox item or share link.
     pub fn is_welcome_when_full(&self) -> bool {
         match &self.request {
             Request::Kv(operations) => {
@@ -110,33 +109,31 @@ impl Write {
     }
 }
 
-/// One operation on the key-value table. Add new variants at the end: on disk a variant is its number.
+/// A key-value operation. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvOperation {
     /// Sets a key.
     Put {
         key: Bytes,
         value: Bytes,
-        /// Time after which the key is gone, in milliseconds from the command's stamp.
+        /// Time to live, in milliseconds from the command's timestamp.
         expires_in_ms: Option<u64>,
     },
-    /// Removes a key, if it is there.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
-    /// Lets the command fail unless the key is as expected. Followed by a [`KvOperation::Put`], it is a compare-and-swap.
+    /// Deletes a key if it exists.
+    Delete { key: Bytes },
+    /// Fails the command unless the key meets a condition. Followed by a [`KvOperation::Put`], it implements
+    /// compare-and-swap.
     Require {
         key: Bytes,
-        /// How the key must be.
+        /// The condition to check.
         expect: Expectation,
     },
-    /// Adds to a number, which is written in decimal digits. A key that is not there counts as 0.
+    /// Increments a decimal integer value. A missing key is treated as 0.
     Add {
         key: Bytes,
-        /// What is added; negative to subtract.
+        /// The amount to add. May be negative.
         by: i64,
-        /// The least allowed sum. If the sum is below it, the command fails and changes nothing.
+        /// The minimum allowed result. A lower result fails the command without effect.
         floor: Option<i64>,
     },
 }
@@ -151,7 +148,7 @@ impl KvOperation {
         }
     }
 
-    /// Bytes of key and values.
+    /// Returns the combined size of the key and value, in bytes.
     pub fn size_bytes(&self) -> usize {
         let value = match self {
             KvOperation::Put { value, .. } => value.len(),
@@ -165,32 +162,32 @@ impl KvOperation {
 /// A condition on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expectation {
-    /// Not there.
+    /// The key does not exist.
     Absent,
-    /// There, whatever its value.
+    /// The key exists, with any value.
     Present,
-    /// There, and last changed at this revision.
+    /// The key exists and was last modified at this revision.
     ModRevision(u64),
-    /// There, with this value.
+    /// The key exists and has this value.
     Value(Bytes),
 }
 
-/// A value with its history, as in etcd: revisions count the commands that changed something.
+/// A key-value pair with etcd-style revision metadata. The revision counts the commands that modified the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     pub key: Bytes,
     pub value: Bytes,
-    /// Revision in which the key was made.
+    /// The revision at which the key was created.
     pub create_revision: u64,
-    /// Revision of its last change.
+    /// The revision at which the key was last modified.
     pub mod_revision: u64,
-    /// How often the key was written since it was made, the first time included.
+    /// Number of writes to the key, including its creation.
     pub version: u64,
-    /// When the key expires.
+    /// Expiry time.
     pub expires: Option<Stamp>,
 }
 
-/// A key that has changed.
+/// A change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// The key was written; `mod_revision` is the revision of the change.
@@ -210,14 +207,14 @@ impl Change {
         }
     }
 
-    /// The revision of the change.
+    /// Returns the revision of the change.
     pub fn revision(&self) -> u64 {
         match self {
             Change::Written(KeyValue { mod_revision: revision, .. }) | Change::Gone { revision, .. } => *revision,
         }
     }
 
-    /// Bytes of key and value.
+    /// Returns the combined size of the key and value, in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Change::Written(now) => now.key.len() + now.value.len(),
@@ -226,35 +223,36 @@ impl Change {
     }
 }
 
-/// The answer to a [`Write`]. A repeated request id gets the same answer for as long as answers are kept.
+/// The result of a [`Write`]. A retry with the same request ID gets the same result while it remains in the
+/// deduplication table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Entries of the log up to and including the command.
+    /// Number of log entries up to and including the command.
     pub commit: u64,
-    /// The ledger's revision after the command.
+    /// The ledger revision after the command.
     pub revision: u64,
-    /// The result, or why nothing was done.
+    /// The command's output, or the reason it was rejected.
     pub outcome: Result<Done, Refused>,
 }
 
-/// The result of a [`Request`].
+/// The output of a successful [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
     /// The result of each operation.
     Kv(Vec<KvResult>),
-    /// The command on the table of users is done.
+    /// The user command succeeded.
     User,
-    /// The result of the command on an image.
+    /// The output of an image command.
     Image(ImageDone),
-    /// The result of the command on a letter.
+    /// The output of an inbox command.
     Letter(LetterDone),
 }
 
 impl Answer {
-    /// The result of each operation on the key-value table; empty for a write to another table.
+    /// Returns the result of each key-value operation, or an empty slice for other tables.
     ///
     /// # Errors
-    /// The command was refused, and nothing was done.
+    /// Returns the rejection if the command failed, in which case it had no effect.
     pub fn kv(&self) -> Result<&[KvResult], Refused> {
         match &self.outcome {
             Ok(Done::Kv(results)) => Ok(results),
@@ -264,22 +262,22 @@ impl Answer {
     }
 }
 
-/// What came of one operation.
+/// The result of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum KvResult {
-    /// The key is set.
+    /// The key was set.
     Put,
-    /// The key is gone; whether it was there.
+    /// The key was deleted. The value indicates whether it existed.
     Deleted(bool),
-    /// The key is as expected.
+    /// The condition was met.
     AsExpected,
-    /// The sum.
+    /// The value after the increment.
     Sum(i64),
 }
 
 impl KvResult {
-    /// Whether the operation has changed the table.
+    /// Returns whether the operation modified the table.
     pub const fn changes(self) -> bool {
         match self {
             KvResult::Put | KvResult::Deleted(true) | KvResult::Sum(_) => true,
@@ -288,11 +286,11 @@ impl KvResult {
     }
 }
 
-/// Why a command was refused, and which of its operations was the reason. Nothing of the command was done.
+/// The reason a command was rejected, and the operation that caused it. A rejected command has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// The index of the operation in its command.
+    /// Index of the failed operation within the command.
     pub operation: u32,
-    /// Why.
+    /// The reason for the rejection.
     pub why: RefusedWhy,
 }

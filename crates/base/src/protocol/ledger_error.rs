@@ -1,4 +1,4 @@
-//! Why the ledger refuses a command.
+//! Errors returned when the ledger rejects a command.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -10,37 +10,37 @@ use crate::protocol::user::SIGNED_WITHIN_MS;
 use crate::time::utc_date;
 use crate::units::format::{count, size};
 
-/// The most users with a right to one image.
+/// Maximum number of users with rights to one image.
 pub const MOST_RIGHTS: usize = 64;
 
-/// The most views that a user is ever granted of one image.
+/// Maximum total views of one image that a user can be granted.
 pub const MOST_VIEWS: u64 = 1_000_000;
 
-/// What has become of a letter.
+/// The state of an inbox item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LetterState {
-    /// It waits for an answer.
+    /// Awaiting a response.
     Open,
-    /// The owner has given views.
+    /// Approved by the owner.
     Approved {
-        /// How many.
+        /// Number of views granted.
         views: u64,
     },
-    /// Whoever it is for said no.
+    /// Declined by the recipient.
     Refused,
-    /// Its writer took it back.
+    /// Withdrawn by the sender.
     Withdrawn,
-    /// The offered picture was fetched, and may be fetched again.
+    /// The offered image was fetched, and can be fetched again.
     Fetched,
 }
 
-/// Why the ledger did not do a command.
+/// The reason the ledger rejected a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum RefusedWhy {
     #[error("{}", not_as_expected(*.mod_revision))]
     NotAsExpected {
-        /// Revision of the key's last change, if the key is there.
+        /// The revision at which the key was last modified, if it exists.
         mod_revision: Option<u64>,
     },
     #[error("the value is {value}, the result would be below the floor of {floor}")]
@@ -57,7 +57,7 @@ pub enum RefusedWhy {
         utc_date(*.now_unix_ms)
     )]
     NotOfThisTime {
-        /// The cluster's date, in milliseconds since 1970.
+        /// The cluster time, in Unix milliseconds.
         now_unix_ms: u64,
     },
     #[error("it is signed with keys that were replaced: use the newest ones, wherever they were made")]
@@ -78,10 +78,11 @@ pub enum RefusedWhy {
     NotInvited,
     #[error("too many invitations are open: wait until some are used or over")]
     TooManyInvitations,
-    /// The caller has no right to this image, or there is no such image: a caller without a right does not learn which.
+    /// The caller has no right to this image, or the image does not exist. The two cases are deliberately
+    /// indistinguishable.
     #[error("no right to open this image: `client request` asks its owner for views")]
     NoRight,
-    /// The user whom the owner's command names has no right to this image.
+    /// The user named in the owner's command has no right to this image.
     #[error("that user has no right to this image")]
     NotNamed,
     #[error("all views of this image are spent: `client request` asks its owner for more")]
@@ -102,21 +103,21 @@ pub enum RefusedWhy {
     OwnerIsFull,
     #[error("{}", not_so_many(*.left))]
     NotSoMany {
-        /// Views that are left.
+        /// Number of remaining views.
         left: u64,
     },
     #[error("these views cannot be given back: the owner does not allow it, or the lease is over or another's")]
     NotReturnable,
     #[error("only who administers the cluster may do this")]
     NotAnAdministrator,
-    /// There is no such letter, or it is neither from the caller nor for the caller.
+    /// The inbox item does not exist, or the caller is neither its sender nor its recipient.
     #[error("there is no such request or offer, or it is over: `client inbox` shows yours")]
     NoSuchLetter,
     #[error("{}", answered(*.state))]
     LetterAnswered { state: LetterState },
     #[error("too many of your requests or offers wait for an answer there: withdraw some, or wait")]
     TooManyLetters,
-    /// The writer of the letter asks for a picture of their own, or offers one to themselves.
+    /// The sender requested their own image, or offered an image to themselves.
     #[error("this picture is your own: you may open it as often as you like")]
     ToOneself,
     #[error(
@@ -125,13 +126,13 @@ pub enum RefusedWhy {
         size(*.most_bytes)
     )]
     TooMuchKept {
-        /// The limit.
+        /// The per-user blob quota, in bytes.
         most_bytes: u64,
     },
-    /// There is no such link, or no such picture in it.
+    /// The share link does not exist, or does not include the image.
     #[error("this link does not work any more: it has ended, or was taken back")]
     NoSuchLink,
-    /// The request id is older than a view lasts.
+    /// The request ID is older than the view TTL.
     #[error("this view is over: opening the picture again is another one")]
     ViewOver,
 }
@@ -174,7 +175,7 @@ impl RefusedWhy {
         }
     }
 
-    /// The refusal of the request with this id.
+    /// Converts this error into the HTTP error response for request `id`.
     pub fn problem(self, id: RequestId) -> Problem {
         match self {
             RefusedWhy::IdReused => Problem::reused_id(id),
@@ -200,7 +201,7 @@ fn not_so_many(left: u64) -> String {
     }
 }
 
-/// The message for an attempt to answer a letter that already has an answer.
+/// Formats the error for responding to an inbox item that is already resolved.
 fn answered(state: LetterState) -> String {
     match state {
         LetterState::Open => "it waits for an answer".to_owned(),

@@ -1,34 +1,34 @@
-//! The end of a node's log, in words for people.
+//! A human-readable view of the tail of a node's log.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{NodeId, Term};
 
-/// The most entries in one answer.
+/// Maximum number of entries per response.
 pub const ENTRIES_LIMIT: usize = 1000;
 
-/// The last entries of a node's log
+/// The most recent entries in a node's log
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogEnd {
     pub node: NodeId,
-    /// Entries that the node knows to be committed
+    /// Number of entries known to be committed
     pub commit: u64,
-    /// Number of the first entry that was looked at; of the earlier ones nothing is said here
+    /// Number of the first entry scanned; earlier entries are not covered
     pub from: u64,
-    /// Entries in the log, with those that only a snapshot still has
+    /// Total number of entries, including those compacted into a snapshot
     pub length: u64,
-    /// The oldest first
+    /// The entries, oldest first
     pub entries: Vec<LogEntry>,
 }
 
-/// An entry of the log
+/// A log entry
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogEntry {
-    /// Its number, from 1
+    /// The entry number, starting at 1
     pub entry: u64,
-    /// The term of the leader that made it
+    /// The term in which the entry was created
     pub term: Term,
-    /// What it does; which people and pictures it is about stays hidden
+    /// Description of the entry, omitting the users and images involved
     pub does: String,
 }

@@ -1,4 +1,4 @@
-//! The members of the cluster as they stand in the log, and the requests that change them.
+//! Cluster membership as stored in the log, and membership change requests.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,34 +9,35 @@ use utoipa::ToSchema;
 use crate::id::{Incarnation, LogPosition, MemberId, NodeId};
 use crate::protocol::address::Address;
 
-/// Routes of the membership.
+/// HTTP routes for membership.
 pub mod route {
-    /// `GET`: the members; `POST`: change them.
+    /// `GET` lists the members. `POST` changes the membership.
     pub const MEMBERS: &str = "/api/v1/cluster/members";
 }
 
-/// The longest time that a change may wait until a new member has the log, in milliseconds: an hour.
+/// Maximum timeout for a new member to catch up, in milliseconds: one hour.
 pub const LONGEST_WAIT_MS: u64 = 3_600_000;
 
-/// How long a change waits by default until a new member has the log, in milliseconds: a minute.
+/// Default timeout for a new member to catch up, in milliseconds: one minute.
 pub const WAIT_MS: u64 = 60_000;
 
-/// The most members: more voters make a cluster slower, not safer.
+/// Maximum cluster size. More voters would make the cluster slower, not safer.
 pub const MEMBERS_LIMIT: usize = 31;
 
-/// A member that lacks at most this many entries counts as nearly caught up. That is four full messages: under load the last entries are
-/// always still on their way.
+/// Maximum lag, in entries, at which a member is considered caught up. Equals four full append messages, because under
+/// load the latest entries are always in flight.
 pub const NEARLY_CAUGHT_UP: u64 = 128;
 
-/// How far the port of the node protocol is above the HTTP port, unless the configuration names it.
+/// Default offset of the peer port from the HTTP port.
 pub const PEER_PORT_DISTANCE: u16 = 1000;
 
-/// How many votes are a majority of this many voters.
+/// Returns the quorum size for this many voters.
 pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Warns about a number of voters that survives fewer losses than people expect: a single one, or an even number.
+/// Returns a warning if the voter count is one or even, because such clusters tolerate fewer failures than users
+/// expect.
 pub fn warning_of_size(voters: usize) -> Option<String> {
     match voters {
         1 => Some(
@@ -55,18 +56,19 @@ pub fn warning_of_size(voters: usize) -> Option<String> {
     }
 }
 
-/// The addresses of a member. They stand in the membership, so all nodes know them, whatever their configuration says.
+/// A member's addresses. They are stored in the membership, so all nodes agree on them regardless of local
+/// configuration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Place {
-    /// Where the member listens for people and programs.
+    /// The address for client requests.
     pub http: Address,
-    /// Where the member listens for the other nodes.
+    /// The address for connections from other nodes.
     pub peer: Address,
-    /// When the member was added, in milliseconds since 1970; none for the first members of the cluster.
+    /// Time the member was added, in Unix milliseconds. `None` for initial members.
     pub since_unix_ms: Option<u64>,
 }
 
-/// Only tests need this, among them the test suite that the Raft library provides.
+/// For tests only, including the Raft library's test suite.
 impl Default for Place {
     fn default() -> Self {
         let here = Address::Name("localhost".to_owned(), 1);
@@ -75,35 +77,36 @@ impl Default for Place {
 }
 
 impl Place {
-    /// The place of a node that begins a cluster, or of one that is not a member yet.
+    /// Creates the addresses of an initial member, or of a node that has not joined yet.
     pub fn new(http: impl Into<Address>, peer: impl Into<Address>) -> Self {
         Place { http: http.into(), peer: peer.into(), since_unix_ms: None }
     }
 
-    /// The place of a node whose port for other nodes is [`PEER_PORT_DISTANCE`] above its HTTP port; none if that would be over 65535.
+    /// Derives the peer address by adding [`PEER_PORT_DISTANCE`] to the HTTP port. Returns `None` if the result exceeds
+    /// 65535.
     pub fn beside(http: &Address) -> Option<Self> {
         let port = http.port().checked_add(PEER_PORT_DISTANCE)?;
         Some(Place::new(http.clone(), http.with_port(port)))
     }
 
-    /// Whether both addresses are the same. When the members were added does not matter.
+    /// Returns whether both addresses match, ignoring the join time.
     pub fn is_at(&self, other: &Place) -> bool {
         (&self.http, &self.peer) == (&other.http, &other.peer)
     }
 
-    /// Whether the places share an address, so that two nodes cannot use them at the same time.
+    /// Returns whether the two share an address, which prevents two nodes from using them simultaneously.
     pub fn overlaps(&self, other: &Place) -> bool {
         [&self.http, &self.peer].iter().any(|address| [&other.http, &other.peer].contains(address))
     }
 }
 
-/// What a member does in the Raft group.
+/// A member's role in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
-    /// It counts for majorities.
+    /// Counts toward the quorum.
     Voter,
-    /// It gets the log and does not count yet.
+    /// Replicates the log, but does not count toward the quorum yet.
     Learner,
 }
 
@@ -116,84 +119,85 @@ impl fmt::Display for MemberRole {
     }
 }
 
-/// One member, as a node knows it.
+/// A member's status, as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberStatus {
-    /// The node as people name it.
+    /// The node ID.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
     /// Voter or learner.
     pub role: MemberRole,
-    /// Where it answers people and programs, `host:port`.
+    /// The client address, as `host:port`.
     pub address: String,
-    /// Where it answers other nodes, `host:port`.
+    /// The peer address, as `host:port`.
     pub peer_address: String,
-    /// When it was taken in, in milliseconds since 1970; none for those that the cluster began with.
+    /// Time the member was added, in Unix milliseconds. Null for initial members.
     pub since_unix_ms: Option<u64>,
-    /// Milliseconds since its last heartbeat at the node that answers; none for that node itself, and if there was none.
+    /// Time since the responding node last received a heartbeat from this member, in milliseconds. Null for the
+    /// responding node itself, or if none was received.
     pub last_seen_ms: Option<u64>,
-    /// Entries of the log that it is known to have; only the leader knows.
+    /// Number of log entries known to be replicated to this member. Reported only by the leader.
     pub entries: Option<u64>,
 }
 
-/// Answer of `GET /api/v1/cluster/members`.
+/// Response body of `GET /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Members {
-    /// Who answers.
+    /// The responding node.
     pub node: NodeId,
-    /// Whether it leads, so that the list is the latest as far as it knows.
+    /// Whether the responding node is the leader, in which case the list should be up to date.
     pub leads: bool,
-    /// Entries of the log up to and including the one that brought this membership.
+    /// Commit index of the entry that established this membership.
     pub commit: u64,
-    /// Entries of the log of the node that answers.
+    /// Number of entries in the responding node's log.
     pub entries: u64,
-    /// Whether a change of voters has begun and is not finished.
+    /// Whether a change of voters is in progress.
     pub is_changing: bool,
-    /// The members, by node and incarnation.
+    /// The members, sorted by node and incarnation.
     pub members: Vec<MemberStatus>,
-    /// What the operator should know about this membership.
+    /// Warnings about this membership, for the operator.
     pub warnings: Vec<String>,
 }
 
-/// What is to be changed. Body of `POST /api/v1/cluster/members`.
+/// Request body of `POST /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeRequest {
     /// Add, replace or remove.
     pub change: Change,
-    /// Which node.
+    /// The node to add, replace or remove.
     pub node: NodeId,
-    /// Where the new member answers people and programs; for add and replace.
+    /// The new member's client address. Required for add and replace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<Address>,
-    /// Where it answers other nodes; by default the port of `address` + 1000.
+    /// The new member's peer address. Defaults to `address` with the port increased by 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub peer_address: Option<Address>,
-    /// How long the new member may take to catch up, in milliseconds; by default a minute.
+    /// Timeout for the new member to catch up, in milliseconds. Defaults to one minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
 }
 
 impl ChangeRequest {
-    /// How long the new member may take to catch up.
+    /// Returns the timeout for the new member to catch up.
     pub fn wait(&self) -> Duration {
         Duration::from_millis(self.wait_ms.unwrap_or(WAIT_MS))
     }
 }
 
-/// The kinds of change.
+/// The type of a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = MemberChange)]
 pub enum Change {
-    /// A node that was not there.
+    /// Add a new node.
     Add,
-    /// Another incarnation of a node that is there; or the same incarnation at another address.
+    /// Replace a member with a new incarnation, or move it to a new address.
     Replace,
-    /// A node leaves.
+    /// Remove a node.
     Remove,
 }
 
@@ -207,29 +211,29 @@ impl fmt::Display for Change {
     }
 }
 
-/// A change that is done.
+/// The result of a completed membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = MembersChanged)]
 pub struct Changed {
-    /// What was done, for people.
+    /// Human-readable description of the change.
     pub done: String,
-    /// The membership now.
+    /// The resulting membership.
     pub members: Members,
 }
 
-/// How a node introduces itself to another one that connects to it.
+/// The identity and status that a node returns when it accepts a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// The node in its present incarnation.
+    /// The node ID and current incarnation.
     pub member: MemberId,
-    /// The addresses that the node gives for itself.
+    /// The node's advertised addresses.
     pub place: Place,
-    /// Where the node's log ends.
+    /// The node's last log position.
     pub last_log: LogPosition,
 }
 
 impl ChangeRequest {
-    /// Whether the membership is as the change would make it.
+    /// Returns whether `members` already reflects this change.
     pub fn is_done_in(&self, members: &Members) -> bool {
         let mut of_node = members.members.iter().filter(|member| member.node == self.node);
         match (self.change, &self.address) {
@@ -245,7 +249,7 @@ impl ChangeRequest {
     }
 }
 
-/// Explains the loss of a majority, and what the operator can do.
+/// Formats the operator message for a permanent loss of quorum, including recovery steps.
 pub fn without_majority(lost: &[NodeId], left: NodeId) -> String {
     format!(
         "a majority of the members has lost its data (node {}): nothing can be committed any more, so `client members replace` cannot help. \

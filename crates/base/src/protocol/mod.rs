@@ -1,4 +1,4 @@
-//! The types that are sent, logged or stored, one file for each subject, and the codec.
+//! Wire, log and storage types, one module per topic, and their codec.
 
 pub mod address;
 pub mod backup;

@@ -1,4 +1,4 @@
-//! Simulated faults of the links between nodes: how an operator sets them, and how a node reports them.
+//! Simulated network faults between nodes, as injected by an operator and reported by a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,32 +10,33 @@ use utoipa::ToSchema;
 
 use crate::id::NodeId;
 
-/// What is wrong with the link between the node that is told and one peer. Body of `POST /api/v1/faults`: a list of these, which
-/// replaces the one before; an empty list heals everything. Delay and loss are of what the node *sends*: for both ways, tell both.
+/// A simulated fault on the network link between the target node and one peer.
+///
+/// `POST /api/v1/faults` takes a list of faults that replaces the previous list; an empty list heals all links. Delay
+/// and loss apply to *outbound* messages only. To affect both directions, set the fault on both nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LinkFault {
-    /// The other end.
+    /// The peer at the other end of the link.
     pub peer: NodeId,
-    /// Nothing that the peer sends arrives.
+    /// Drop all messages from the peer.
     #[serde(default)]
     pub cut_in: bool,
-    /// Nothing leaves for the peer.
+    /// Drop all messages to the peer.
     #[serde(default)]
     pub cut_out: bool,
-    /// How much later each message to the peer arrives, in milliseconds: at most [`LinkFault::LONGEST_DELAY_MS`].
+    /// Delay added to each message to the peer, in milliseconds. At most [`LinkFault::LONGEST_DELAY_MS`].
     #[serde(default)]
     pub delay_ms: u64,
-    /// By how much that varies, up and down, in milliseconds: at most `delay_ms`.
+    /// Maximum random deviation from the delay in either direction, in milliseconds. At most `delay_ms`.
     #[serde(default)]
     pub jitter_ms: u64,
-    /// Probability from 0 to 1 that a message to the peer is lost.
+    /// Probability of dropping a message to the peer, from 0 to 1.
     #[serde(default)]
     pub loss: f64,
 }
 
-/// Groups the nodes that hear one another, directly or through others of the group. `nodes` has for each node those from which it is cut
-/// off.
+/// Groups nodes into partitions (connected components). `nodes` maps each node to the peers that it cannot reach.
 pub fn sides(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeSet<NodeId>> {
     let hear_each_other = |a: &NodeId, b: &NodeId| !nodes[a].contains(b) && !nodes[b].contains(a);
     let mut sides: Vec<BTreeSet<NodeId>> = Vec::new();
@@ -48,12 +49,12 @@ pub fn sides(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeSet<NodeId>
     sides
 }
 
-/// Why a fault cannot be set.
+/// An invalid link fault.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum FaultError {
     #[error("node {peer}: delay_ms is {have}, at most {} are allowed", LinkFault::LONGEST_DELAY_MS)]
     TooLong { peer: NodeId, have: u64 },
-    /// A message would arrive before it was sent.
+    /// The jitter would allow a negative delay.
     #[error("node {peer}: jitter_ms is {jitter_ms}, which is more than delay_ms, {delay_ms}")]
     JitterOverDelay { peer: NodeId, jitter_ms: u64, delay_ms: u64 },
     #[error("node {peer}: loss is {loss}; it is a probability from 0 to 1")]
@@ -65,28 +66,28 @@ pub enum FaultError {
 }
 
 impl LinkFault {
-    /// The longest delay in milliseconds: 10 s, longer than any deadline between nodes.
+    /// Maximum delay, in milliseconds. 10 s exceeds every timeout between nodes.
     pub const LONGEST_DELAY_MS: u64 = 10_000;
 
-    /// A link to `peer` without a fault.
+    /// Returns a fault-free link to `peer`.
     pub const fn none(peer: NodeId) -> Self {
         LinkFault { peer, cut_in: false, cut_out: false, delay_ms: 0, jitter_ms: 0, loss: 0.0 }
     }
 
-    /// Whether the link is as good as new.
+    /// Returns whether the link has no fault.
     pub fn is_none(&self) -> bool {
         *self == LinkFault::none(self.peer)
     }
 
-    /// Whether the link is cut in at least one direction.
+    /// Returns whether the link is cut in at least one direction.
     pub const fn is_cut(&self) -> bool {
         self.cut_in || self.cut_out
     }
 
-    /// Checks the bounds of the numbers.
+    /// Checks that all values are in range.
     ///
     /// # Errors
-    /// [`FaultError`], with the field and the value.
+    /// Returns a [`FaultError`] that names the field and its value.
     pub fn check(&self) -> Result<(), FaultError> {
         let LinkFault { peer, delay_ms, jitter_ms, loss, .. } = *self;
         if delay_ms > Self::LONGEST_DELAY_MS {
@@ -101,7 +102,7 @@ impl LinkFault {
         Ok(())
     }
 
-    /// The shortest and the longest delay of a message.
+    /// Returns the minimum and maximum message delay.
     pub fn delays(&self) -> (Duration, Duration) {
         let shortest = self.delay_ms.saturating_sub(self.jitter_ms);
         (Duration::from_millis(shortest), Duration::from_millis(self.delay_ms.saturating_add(self.jitter_ms)))
@@ -137,7 +138,7 @@ impl fmt::Display for LinkFault {
     }
 }
 
-/// The faults of a node in one line.
+/// Formats a node's link faults as a single line.
 pub fn in_words(faults: &[LinkFault]) -> String {
     let words: Vec<String> = faults.iter().map(LinkFault::to_string).collect();
     if words.is_empty() { "all links are healed".to_owned() } else { words.join("; ") }

@@ -1,68 +1,68 @@
-//! Refusals over HTTP: `application/problem+json` (RFC 9457), with a code that programs may rely on.
+//! HTTP error responses: `application/problem+json` (RFC 9457) with a stable, machine-readable code.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{NodeId, RequestId};
 
-/// What kind of refusal it is; each has one HTTP status.
+/// A machine-readable error code. Each code maps to one HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemCode {
-    /// The request is not of the route's form (400).
+    /// The request is malformed (400).
     BadRequest,
-    /// Not an image, or a damaged one (422).
+    /// The body is not an image, or the image is corrupt (422).
     BadImage,
-    /// Over a limit of size (413).
+    /// A size limit was exceeded (413).
     TooLarge,
-    /// The picture cannot hold the data (422, with `need` and `have` in bytes).
+    /// The image is too small to hold the data (422). `need` and `have` give the sizes in bytes.
     CarrierTooSmall,
-    /// The node has as much work as it may hold; try again after `retry_after_ms` (503).
+    /// The node's job queue is full (503). Retry after `retry_after_ms`.
     Busy,
     /// The node is not Active (503).
     NotActive,
-    /// The node has never learned the cluster id, so it cannot lock pictures (503).
+    /// The node does not have the cluster ID yet, so it cannot encrypt images (503).
     NoClusterId,
-    /// No such route, or nothing there (404).
+    /// The route or resource does not exist (404).
     NotFound,
-    /// The route is there, but not for this method (405).
+    /// The route does not support this method (405).
     MethodNotAllowed,
-    /// The body did not arrive in time (408).
+    /// The request body timed out (408).
     TooSlow,
-    /// The call needs the admin token (401).
+    /// The request requires the admin token (401).
     Unauthorized,
-    /// The caller may not do this: a foreign `Host` or `Origin`, or a wrong admin token (403).
+    /// The `Host` or `Origin` header is not allowed, or the admin token is invalid (403).
     Forbidden,
-    /// The call needs a user's signature, and this one is missing or not believed (401).
+    /// The required user signature is missing or invalid (401).
     SignatureRefused,
-    /// The user has no right to do this, or there is no such image (403).
+    /// The user lacks permission, or the image does not exist (403).
     Denied,
-    /// The image belongs to another cluster, or is locked under a cluster key that was retired (409).
+    /// The image belongs to another cluster, or was encrypted with a retired cluster key (409).
     WrongCluster,
-    /// The job was dropped because the node failed meanwhile (503).
+    /// The job was dropped because the node failed (503).
     Dropped,
-    /// The lead has just changed hands; the answer's `Location` names the leader (307).
+    /// Leadership has changed (307). The `Location` header points to the leader.
     NotLeader,
-    /// A key is not as the request requires, or a sum would leave its bounds (409).
+    /// A condition on a key was not met, or an increment would go out of bounds (409).
     Conflict,
-    /// The changes asked for are not kept any more (410).
+    /// The requested changes have been compacted (410).
     Forgotten,
-    /// No leader is confirmed at this moment; try again after `retry_after_ms` (503).
+    /// There is currently no confirmed leader (503). Retry after `retry_after_ms`.
     NoLeader,
-    /// No majority of the nodes answers; nothing was done (503).
+    /// A majority of nodes is unreachable (503). The request was not applied.
     NoQuorum,
-    /// Too many writes wait; nothing was done, try again after `retry_after_ms` (503).
+    /// The write queue is full (503). The request was not applied; retry after `retry_after_ms`.
     Overloaded,
-    /// The store holds as much as it may; nothing was done (507).
+    /// Storage is full (507). The request was not applied.
     StorageFull,
-    /// The request may or may not be done later: repeat it with the same request id (504).
+    /// The request may still be applied (504). Retry with the same request ID.
     OutcomeUnknown,
-    /// A fault of the node itself (500).
+    /// Internal node error (500).
     Internal,
 }
 
 impl ProblemCode {
-    /// The HTTP status, and whether the same request may succeed at another node or at another time.
+    /// Returns the HTTP status and whether the error is retryable.
     const fn status_and_retry(self) -> (u16, bool) {
         match self {
             ProblemCode::NotLeader => (307, true),
@@ -97,55 +97,55 @@ impl ProblemCode {
         self.status_and_retry().0
     }
 
-    /// Whether the same request may succeed at another node or at another time.
+    /// Returns whether the same request may succeed later or on another node.
     pub const fn is_worth_a_retry(self) -> bool {
         self.status_and_retry().1
     }
 
-    /// The code as it stands in JSON.
+    /// Returns the code's JSON name.
     pub fn name(self) -> String {
         let name = serde_json::to_value(self).ok().and_then(|value| value.as_str().map(str::to_owned));
         name.unwrap_or_default()
     }
 }
 
-/// The body of a refusal.
+/// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// `about:blank#code`, as RFC 9457 has it.
+    /// The RFC 9457 problem type, as `about:blank#code`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The code.
+    /// The machine-readable error code.
     pub code: ProblemCode,
-    /// The HTTP status, repeated.
+    /// The HTTP status code.
     pub status: u16,
-    /// One line: what was wrong and what to do.
+    /// A one-line description of the error and how to resolve it.
     pub detail: String,
-    /// Bytes needed, where something did not fit.
+    /// Bytes required, for size errors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub need: Option<u64>,
-    /// Bytes available, where something did not fit.
+    /// Bytes available, for size errors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub have: Option<u64>,
-    /// Entries of the log that the refusal comes from, where the ledger refused.
+    /// Commit index at which the ledger rejected the request, for ledger errors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<u64>,
-    /// The ledger's revision there: with `commit` it says between which commands the refusal stands.
+    /// The ledger revision at that point. Together with `commit`, it orders the rejection relative to other commands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// Where the leader answers, as `http://host:port`, where another node leads.
+    /// The leader's URL, as `http://host:port`, if another node is the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
-    /// The leader's id, for the node that refuses. It is not sent: `detail` names it to people.
+    /// The leader's ID, for use within the rejecting node. Not serialized; `detail` names the leader instead.
     #[serde(skip)]
     pub leader_id: Option<NodeId>,
-    /// How long to wait before the next attempt, in milliseconds.
+    /// Time to wait before retrying, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
 }
 
 impl Problem {
-    /// Makes a refusal. `detail` is one line that says what was wrong and what to do.
+    /// Creates an error response. `detail` is a one-line description of the error and how to resolve it.
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         Problem {
             kind: format!("about:blank#{}", code.name()),
@@ -162,11 +162,11 @@ impl Problem {
         }
     }
 
-    /// Reads a refusal that came with this HTTP status. A node of a later release may send a code that is unknown here. It is replaced by
-    /// the nearest known code, so that people still see the reason.
+    /// Parses an error response. An unknown code from a newer release is mapped to the closest known code for `status`,
+    /// so that the detail still reaches the user.
     ///
     /// # Errors
-    /// The body is no refusal.
+    /// Fails if the body is not a valid problem document.
     pub fn read(body: &[u8], status: u16) -> Result<Problem, serde_json::Error> {
         let mut problem: serde_json::Value = serde_json::from_slice(body)?;
         if let Some(code) = problem.get_mut("code").filter(|code| ProblemCode::deserialize(&**code).is_err()) {
@@ -179,18 +179,19 @@ impl Problem {
         serde_json::from_value(problem)
     }
 
-    /// Sets how long to wait before the next attempt, in milliseconds.
+    /// Sets the time to wait before retrying, in milliseconds.
     pub fn retry_after(self, milliseconds: u64) -> Self {
         Problem { retry_after_ms: Some(milliseconds), ..self }
     }
 
-    /// Refuses a request because node `leader` leads, which answers at `base`.
+    /// Creates a redirect to `leader` at the URL `base`.
     pub fn not_leader(leader: NodeId, base: String) -> Self {
         let detail = format!("node {leader} leads: ask {base}");
         Problem { leader: Some(base), leader_id: Some(leader), ..Problem::new(ProblemCode::NotLeader, detail) }
     }
 
-    /// Refuses a request that has the id of an earlier one but other content, because the earlier answer would be wrong.
+    /// Creates the error for a request ID reused with different content, where replaying the cached response would be
+    /// wrong.
     pub fn reused_id(id: RequestId) -> Self {
         let detail = format!("the request id {id} was used for another request: give each request an id of its own");
         Problem::new(ProblemCode::BadRequest, detail)

@@ -1,4 +1,4 @@
-//! The rights on sealed images: who may open an image how often, the commands that change this, and how the views were used.
+//! Access rights for sealed images: per-user view quotas, the commands that change them, and the audit chain.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +10,24 @@ use crate::protocol::ledger_error::RefusedWhy;
 pub use crate::protocol::ledger_error::{MOST_RIGHTS, MOST_VIEWS};
 use crate::protocol::user::{Date, Signed};
 
-/// What the wrap of an image says about who may open it. Only a node that has opened the wrap writes this.
+/// The access terms stored in an image's wrap. Produced only by a node that has decrypted the wrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WrapTerms {
-    /// Who may change the rights.
+    /// The owner, who can change the permissions.
     pub owner: UserId,
-    /// How many views each user has.
+    /// Number of views granted to each user.
     #[schema(value_type = BTreeMap<String, u64>)]
     pub rights: BTreeMap<UserId, u64>,
-    /// When the rights end.
+    /// The time at which the permissions expire.
     pub expires: Option<Date>,
-    /// Whether views of a lease may be given back.
+    /// Whether unused leased views can be returned.
     pub leases_returnable: bool,
 }
 
-/// Checks that an image may have these rights: the number of users, and the views of each.
+/// Validates the number of users and each user's view count.
 ///
 /// # Errors
-/// [`RefusedWhy::TooManyRights`], [`RefusedWhy::TooManyViews`].
+/// Returns [`RefusedWhy::TooManyRights`] or [`RefusedWhy::TooManyViews`].
 pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), RefusedWhy> {
     if rights.len() > MOST_RIGHTS {
         return Err(RefusedWhy::TooManyRights);
@@ -38,84 +38,82 @@ pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), RefusedWhy> {
     Ok(())
 }
 
-/// A command on one image.
+/// An image table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageCommand {
-    /// The image.
     pub image: ImageId,
-    /// The terms in the image's wrap. The first permitted command makes the image's record from them. None if the node has already seen
-    /// that record, which holds the terms.
+    /// The terms from the image's wrap, used by the first authorized command to create the image record. `None` if the
+    /// node has already seen that record.
     pub terms: Option<WrapTerms>,
-    /// The node that was asked.
+    /// The node that received the request.
     pub node: NodeId,
-    /// The user's signature.
+    /// The user's signature metadata.
     pub signed: Signed,
-    /// The command itself.
     pub action: ImageAction,
 }
 
 impl ImageCommand {
-    /// How many rights the command carries.
+    /// Returns the number of rights in the command's terms.
     pub fn rights(&self) -> usize {
         self.terms.as_ref().map_or(0, |terms| terms.rights.len())
     }
 }
 
-/// What is done with an image. New ones go to the end: their number is their form on disk.
+/// An operation on an image. Variants are encoded on disk by index, so new ones are appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageAction {
-    /// The caller spends a view. The owner's are not counted.
+    /// Spend one view. The owner's views are not counted.
     View,
-    /// The owner adds views.
+    /// Grant additional views. Owner only.
     Grant {
-        /// For whom.
+        /// The recipient.
         user: UserId,
-        /// How many.
+        /// Number of views to add.
         views: u64,
     },
-    /// The owner says how many views a user has left.
+    /// Set a user's remaining views. Owner only.
     SetQuota {
-        /// Who.
+        /// The recipient.
         user: UserId,
-        /// How many.
+        /// The new number of remaining views.
         left: u64,
     },
-    /// The owner takes all that is left.
+    /// Revoke all of a user's remaining views. Owner only.
     Revoke {
-        /// From whom.
+        /// The user whose views are revoked.
         user: UserId,
     },
-    /// The owner says when the rights end; none: they do not.
+    /// Set or clear the expiry time of all permissions. Owner only.
     Expire {
-        /// When.
+        /// The expiry time, or null for no expiry.
         at: Option<Date>,
     },
-    /// The caller gives up what he has left.
+    /// Give up your remaining views.
     Burn,
-    /// The caller pays views in advance, to spend them where no node is reached.
+    /// Reserve views for offline use.
     Lease {
-        /// How many.
+        /// Number of views to reserve.
         views: u64,
-        /// How long the lease may be used, in milliseconds.
+        /// Lease duration, in milliseconds.
         for_ms: u64,
     },
-    /// The caller says that so many views of a lease were not used.
+    /// Return unused views from a lease.
     Return {
-        /// The request that made the lease.
+        /// The ID of the request that created the lease.
         lease: RequestId,
-        /// How many.
+        /// Number of views to return.
         views: u64,
     },
-    /// The owner says whether views of a lease may be given back.
+    /// Set whether leased views can be returned. Owner only.
     AllowReturns {
-        /// Whether.
+        /// Whether returns are allowed.
         allowed: bool,
     },
 }
 
 impl ImageAction {
-    /// Whether only the owner may do this.
+    /// Returns whether only the owner may perform this action.
     pub const fn is_the_owners(&self) -> bool {
         match self {
             ImageAction::Grant { .. }
@@ -127,97 +125,97 @@ impl ImageAction {
         }
     }
 
-    /// Whether a refusal is not final: a repetition with the same request id is decided anew. This holds for views, because the reader's
-    /// program keeps the id of a view until it has the picture.
+    /// Returns whether a rejection is re-evaluated on a retry with the same request ID. This applies to views, because
+    /// the recipient's client reuses a view's request ID until it has the image.
     pub const fn is_decided_anew(&self) -> bool {
         matches!(self, ImageAction::View)
     }
 
-    /// Whether this action is accepted while the table of refused requests is full. Views are accepted, because their refusals are not kept
-    /// there. So are actions that only take away, because with them an owner can stop the user who fills the table.
+    /// Returns whether the action is accepted while the table of rejected requests is full. Views are, because their
+    /// rejections are not stored. So are actions that only reduce rights, so that an owner can stop the user who is
+    /// filling the table.
     pub const fn passes_a_full_memory(&self) -> bool {
         self.is_decided_anew() || self.only_takes_away()
     }
 
-    /// Whether this action can only make rights smaller. Such an action is done even when the ledger is full, if the ledger already has a
-    /// record of the image.
+    /// Returns whether the action can only reduce rights. Such actions are applied even when the ledger is full,
+    /// provided the image already has a record.
     pub const fn only_takes_away(&self) -> bool {
         matches!(self, ImageAction::Revoke { .. } | ImageAction::Burn)
     }
 }
 
-/// What has become of the views that a user was granted: `granted = left + spent + revoked + burnt + leased`, always.
+/// A user's view counters for one image. Invariant: `granted = left + spent + revoked + burnt + leased`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Right {
-    /// All that were ever granted.
+    /// Total views ever granted.
     pub granted: u64,
-    /// Those that may still be spent.
+    /// Views remaining.
     pub left: u64,
-    /// Those that were spent.
+    /// Views used.
     pub spent: u64,
-    /// Those that the owner took back.
+    /// Views revoked by the owner.
     pub revoked: u64,
-    /// Those that the user gave up.
+    /// Views given up by the user.
     pub burnt: u64,
-    /// Those that were paid in advance.
+    /// Views reserved for offline use.
     pub leased: u64,
-    /// Whether the owner has closed it, and not granted anything since.
+    /// Whether the owner revoked access and has not granted views since.
     pub is_revoked: bool,
 }
 
 impl Right {
-    /// A right to this many views, none of them used.
+    /// Creates a right with `views` unused views.
     pub fn of(views: u64) -> Right {
         Right { granted: views, left: views, ..Right::default() }
     }
 
-    /// Whether the counts add up to `granted`: no view was lost, and none was made up.
+    /// Returns whether the counters add up to `granted`.
     pub fn is_conserved(&self) -> bool {
         let parts = [self.left, self.spent, self.revoked, self.burnt, self.leased];
         parts.into_iter().try_fold(0_u64, u64::checked_add) == Some(self.granted)
     }
 }
 
-/// The result of a command on an image.
+/// The result of an image command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageDone {
-    /// The affected right after the command. None for the owner's own views, and for a command on the whole image.
+    /// The affected right after the command. `None` for the owner's own views and for image-wide commands.
     pub right: Option<Right>,
-    /// Until when a lease may be used.
+    /// For a lease, its expiry time.
     pub until: Option<Date>,
 }
 
-/// One thing that was done with an image. Each is linked to the one before, so that none can be left out or changed without a trace.
+/// An entry in an image's audit log. Entries are hash-chained, so omissions and modifications are detectable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditEntry {
-    /// Its place among those of the image, from 1.
+    /// Sequence number within the image's audit log, starting at 1.
     pub number: u64,
-    /// Entries of the log up to and including it.
+    /// Commit index of the operation.
     pub commit: u64,
-    /// When.
+    /// The time of the operation.
     pub at: Date,
-    /// Who did it.
+    /// The user who performed the operation.
     pub by: UserId,
-    /// The node that was asked.
+    /// The node that received the request.
     pub node: NodeId,
-    /// The request.
+    /// The request ID.
     pub id: RequestId,
-    /// What was done.
+    /// The operation performed.
     pub action: ImageAction,
-    /// The right that it was about, afterwards.
+    /// The affected user's view counters after the operation.
     pub right: Option<Right>,
-    /// The hash of all of this and of the link before.
+    /// Hash of this entry and the previous entry's hash.
     pub link: Link,
 }
 
 crate::id::hexadecimal_id!(
-    /// A link of an image's audit chain: BLAKE3-256.
+    /// A BLAKE3-256 hash in an image's audit chain.
     Link, 32, "a link of an audit chain", "^[0-9A-Fa-f]{64}$"
 );
 
 impl AuditEntry {
-    /// Computes the link that this entry must have if the entry before it has the link `before`. For the first entry that is the
-    /// [`first_link`] of the image.
+    /// Computes this entry's chain hash from the previous one. For the first entry, pass the image's [`first_link`].
     pub fn link_behind(&self, before: Link) -> Link {
         let AuditEntry { number, commit, at, by, node, id, action, right, link: _ } = self;
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit entry v1");
@@ -239,7 +237,7 @@ impl AuditEntry {
 }
 
 impl ImageAction {
-    /// Hashes a number for the kind of action, then its fields, each of a fixed length.
+    /// Hashes the variant's tag, followed by its fixed-length fields.
     pub fn hash_into(&self, hasher: &mut blake3::Hasher) {
         let mut add = |kind: u8, fields: &[&[u8]]| {
             hasher.update(&[kind]);
@@ -262,7 +260,7 @@ impl ImageAction {
     }
 }
 
-/// The link before the first entry of an audit chain: a hash of the image's id and of the terms of its wrap.
+/// Returns the initial hash of an audit chain, computed from the image ID and its wrap terms.
 pub fn first_link(image: ImageId, terms: &WrapTerms) -> Link {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit chain v1");
     hasher.update(&image.0).update(&terms.owner.0);
@@ -274,19 +272,19 @@ pub fn first_link(image: ImageId, terms: &WrapTerms) -> Link {
     Link(*hasher.finalize().as_bytes())
 }
 
-/// An image as its owner sees it: the terms of its wrap, and what the ledger knows beyond them.
+/// The owner's view of an image: its wrap terms and its current ledger state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
-    /// The terms in the image's wrap.
+    /// The terms from the image's wrap.
     pub terms: WrapTerms,
-    /// When the rights end, after all changes by the owner.
+    /// The current expiry time, including changes by the owner.
     pub expires: Option<Date>,
-    /// Everybody's right.
+    /// The rights of all users.
     pub rights: BTreeMap<UserId, Right>,
-    /// Whether views of a lease may be given back now.
+    /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
-    /// How many entries the audit chain of the image has.
+    /// Length of the audit chain.
     pub entries: u64,
-    /// The last link of that chain.
+    /// The latest hash in the audit chain.
     pub link: Link,
 }

@@ -1,8 +1,9 @@
-//! Links: a picture for somebody who has no keys, in any browser.
+//! Share links, which let a recipient without keys view images in any browser.
 //!
-//! A link carries a secret behind `#`, which browsers send to nobody. Two keys follow from it (HKDF-SHA256, without salt): the *token*, by
-//! which the cluster knows the link, and the key of the *list*. The list is a kept file, with a nonce in front. It says, for each picture, which kept file it is and
-//! with which key its second lock opens. The other key, which the cluster has, costs a view.
+//! A link carries a secret in its URL fragment, which browsers never send to the server. Two values are derived from
+//! the secret with unsalted HKDF-SHA256: the *token*, which identifies the link to the cluster, and the key of the
+//! *image list*. The list is a nonce-prefixed blob that gives each image's blob and blob key. Obtaining an image's data
+//! key from the cluster costs one view.
 
 use std::collections::BTreeMap;
 
@@ -14,69 +15,74 @@ use crate::protocol::blobs::{FileHash, KeptFile};
 use crate::protocol::rights::{Right, WrapTerms};
 use crate::protocol::user::{Date, Signed};
 
-/// What the token of a link is derived for.
+/// HKDF context for deriving a link's token.
 pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
-/// What the key of a link's list is derived for.
+/// HKDF context for deriving the key of a link's image list.
 pub const LIST_PURPOSE: &str = "image-cloud link list v1";
 
-/// The most pictures of a link.
+/// Maximum number of images per link.
 pub const MOST_PICTURES: usize = 100;
-/// The most open links of an owner.
+/// Maximum number of open links per owner.
 pub const OPEN_LINKS: usize = 1_000;
-/// The longest time that a link works, in milliseconds: a year.
+/// Maximum link lifetime, in milliseconds: one year.
 pub const LONGEST_MS: u64 = 365 * 24 * 3_600_000;
-/// How long a view lasts on the device that asked for it, in milliseconds: an hour. After that the ledger refuses its request id.
+/// How long a view remains valid on the requesting device, in milliseconds: one hour. The ledger then rejects its
+/// request ID.
 pub const VIEW_MS: u64 = 3_600_000;
 
-/// The id of a link, which follows from its token. It has the form of a user id, so rights and audit entries take it as they take a user.
+/// Derives a link's ID from its token. The ID is a [`UserId`], so rights and audit entries can treat a link like a
+/// user.
 pub fn link_id(token: &[u8; 32]) -> UserId {
     UserId(blake3::derive_key("image-cloud 2026 link id v1", token))
 }
 
-/// A link before it has a number. Only a node that has opened the wraps of its pictures writes this.
+/// A share link that has not been assigned a number yet. Created only by a node that has decrypted the wraps of its
+/// images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewLink {
     /// See [`link_id`].
     pub id: UserId,
-    /// When it ends.
+    /// Expiry time.
     pub until: Date,
-    /// The encrypted list.
+    /// The encrypted image list.
     pub list: KeptFile,
-    /// The pictures: kept file, image, and the terms in its wrap.
+    /// Each image's blob, ID and wrap terms.
     pub pictures: Vec<(KeptFile, ImageId, WrapTerms)>,
-    /// How often each picture may be seen.
+    /// Number of views allowed per image.
     pub views: u64,
-    /// The secret of the link and whom it is for, encrypted to its owner, for all computers of the owner.
+    /// The link's secret and intended recipient, encrypted to the owner so that all of the owner's devices can read
+    /// them.
     pub note: Vec<u8>,
 }
 
-/// A command on the table of links.
+/// A share link table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkCommand {
-    /// The node that was asked.
+    /// The node that received the request.
     pub node: NodeId,
-    /// The owner's signature. Whoever opens a link has none: the token has shown which link it is.
+    /// The owner's signature metadata. `None` for visitors, who authenticate with the link token.
     pub signed: Option<Signed>,
     pub action: LinkAction,
 }
 
-/// A command on links. Add new variants at the end: on disk a variant is its number.
+/// A share link operation. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkAction {
-    /// The owner makes a link, or adds pictures to one. Then `list` has all pictures, and `pictures` the new ones.
+    /// The owner creates a link or adds images to one. When adding, `list` covers all images and `pictures` only the
+    /// new ones.
     Make {
         link: NewLink,
-        /// How much the cluster keeps for one user, by the settings of the node that was asked.
+        /// The per-user blob quota configured on the receiving node.
         most_bytes: u64,
     },
-    /// The owner takes the link with this number back.
+    /// The owner revokes the link with this number.
     Close { number: u64 },
-    /// Somebody opens a picture of the link that calls.
+    /// A visitor views an image. The caller is the link itself.
     View { image: ImageId },
 }
 
 impl LinkCommand {
-    /// About how many bytes the command may add to the ledger.
+    /// Estimates how many bytes the command may add to the ledger.
     pub fn size_bytes(&self) -> usize {
         match &self.action {
             LinkAction::Make { link, .. } => {
@@ -89,99 +95,100 @@ impl LinkCommand {
     }
 }
 
-/// Body of `POST /api/v1/links`, signed by the owner of the pictures. For a link that exists, `pictures` has those that are added to it.
+/// Request body of `POST /api/v1/links`, signed by the owner of the images. For an existing link, `pictures` lists the
+/// images to add.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LinkRequest {
-    /// See [`NewLink`].
+    /// The link ID, derived from the link's token.
     pub id: UserId,
     pub until: Date,
     pub list: KeptFile,
     pub pictures: Vec<LinkedPicture>,
     pub views: u64,
-    /// In base64.
+    /// The owner's encrypted note, base64-encoded.
     pub note: String,
 }
 
-/// A picture in a [`LinkRequest`].
+/// An image in a [`LinkRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LinkedPicture {
-    /// Header, encrypted original and tag, locked once more.
+    /// The blob: the header, encrypted original and tag, encrypted again with the blob key.
     pub file: KeptFile,
-    /// The whole header of the locked picture, in base64.
+    /// The encrypted image's complete header, base64-encoded.
     pub header: String,
 }
 
-/// Answer to it.
+/// Response body of `POST /api/v1/links`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LinkMade {
-    /// Its number among the owner's letters, offers and links.
+    /// The link number, from the same sequence as the owner's requests and offers.
     pub number: u64,
-    /// Where links are opened: what stands before `#` and the secret.
+    /// The base URL of share links: the part before `#` and the secret.
     pub address: String,
-    /// Whether others reach this address. Otherwise nobody has set `links.address`.
+    /// Whether other users can reach the base URL. If false, `links.address` is not set.
     pub is_public: bool,
 }
 
-/// Answer of `GET /api/v1/links`, signed: the caller's open links.
+/// Response body of the signed `GET /api/v1/links`: your open share links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Links {
-    /// As in [`LinkMade`].
+    /// The base URL, as in [`LinkMade`].
     pub address: String,
-    /// The oldest first.
+    /// The links, oldest first.
     pub links: Vec<PictureLink>,
 }
 
-/// A link, as its owner sees it.
+/// A share link, as seen by its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PictureLink {
-    /// Its number among the owner's letters, offers and links.
+    /// The link number, from the same sequence as the owner's requests and offers.
     pub number: u64,
     pub id: UserId,
     pub at: Date,
     pub until: Date,
-    /// In base64.
+    /// The owner's encrypted note, base64-encoded.
     pub note: String,
-    /// What is left of each picture.
+    /// The view counters of each image.
     #[schema(value_type = BTreeMap<String, Right>)]
     pub pictures: BTreeMap<ImageId, Right>,
-    /// When a picture was last opened.
+    /// The time of the most recent view.
     pub opened: Option<Date>,
 }
 
-/// What whoever has a link learns before a view is spent.
+/// Link details that a visitor can read without spending a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkLook {
     pub until: Date,
-    /// The encrypted list.
+    /// Hash of the encrypted image list.
     pub list: FileHash,
-    /// How often each picture may still be seen.
+    /// Remaining views per image.
     pub left: BTreeMap<ImageId, u64>,
 }
 
-/// Asks for a view.
+/// A visitor's request to view an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LinkViewRequest {
-    /// The whole header of the locked picture, in base64.
+    /// The sealed image's complete header, base64-encoded.
     pub header: String,
-    /// The same for as long as the view lasts on this device.
+    /// The request ID, reused while the view remains valid on this device.
     pub id: RequestId,
 }
 
-/// The answer to it: the cluster's key of the picture.
+/// The response to a [`LinkViewRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkView {
     pub image: ImageId,
-    /// In base64.
+    /// The image's data key, base64-encoded.
     pub key: String,
     pub left: u64,
 }
 
-/// The routes, in one place for both sides.
+/// HTTP routes for share links, shared by the client and the server.
 pub mod route {
-    /// `GET`, signed: the caller's [`Links`](super::Links). `POST`, signed: a [`LinkRequest`](super::LinkRequest). `DELETE` with `number=`,
-    /// signed: the link is over.
+    /// `GET`: the caller's [`Links`](super::Links). `POST`: a [`LinkRequest`](super::LinkRequest). `DELETE` with
+    /// `number=`: revokes a link. All requests are signed.
     pub const LINKS: &str = "/api/v1/links";
 }

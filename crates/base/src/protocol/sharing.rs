@@ -1,4 +1,4 @@
-//! Users and rights over HTTP: bodies, answers and routes.
+//! The HTTP API for users and rights: request and response bodies, and routes.
 
 use std::collections::BTreeMap;
 
@@ -9,41 +9,41 @@ use crate::id::{ClusterId, ImageId, UserId};
 use crate::protocol::rights::{AuditEntry, ImageAction, Link, Right, WrapTerms};
 use crate::protocol::user::{Date, PublicKey, User, UserKeys};
 
-/// Answer of `GET /api/v1/cluster/identity`: what a client must know before it can sign.
+/// Response body of `GET /api/v1/cluster/identity`: the cluster details that a client needs to sign requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterIdentity {
-    /// The cluster's ledger.
+    /// The ID of the cluster's ledger.
     pub cluster_id: ClusterId,
-    /// The key that images are wrapped under now, by its name.
+    /// The ID of the cluster key currently used to wrap images.
     pub key_id: String,
-    /// What a client encrypts data keys to when it locks an image by itself.
+    /// The public key to which clients encrypt data keys when encrypting an image locally.
     pub public_key: PublicKey,
-    /// The date: whose clock differs from it by more than two minutes signs in vain.
+    /// The current cluster time. Signatures are rejected if the client's clock differs by more than two minutes.
     pub now: Date,
-    /// Whether whoever registers needs an invitation.
+    /// Whether registration requires an invitation.
     pub needs_invitation: bool,
-    /// Whether the cluster keeps pictures for their readers.
+    /// Whether the cluster stores images for their recipients.
     #[serde(default)]
     pub keeps_pictures: bool,
-    /// Where the caller finds the members, as `https://host:port`, so that another one can be asked when this one is away.
+    /// Member URLs, as `https://host:port`, for failover when this node is unreachable.
     #[serde(default)]
     pub nodes: Vec<String>,
 }
 
-/// Body of `POST /api/v1/users`, signed with the keys in it.
+/// Request body of `POST /api/v1/users`, signed with the keys being registered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Registration {
-    /// The name.
+    /// The user name.
     pub name: String,
-    /// The first keys.
+    /// The user's initial public keys.
     pub keys: UserKeys,
-    /// The secret of an invitation; not needed on loopback.
+    /// The invitation secret. Not required on loopback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
 }
 
-/// Body of `POST /api/v1/users/keys`, signed with the old keys.
+/// Request body of `POST /api/v1/users/keys`, signed with the old keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rotation {
@@ -51,180 +51,183 @@ pub struct Rotation {
     pub to: UserKeys,
 }
 
-/// Body of `POST /api/v1/users/invitations`.
+/// Request body of `POST /api/v1/users/invitations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InvitationRequest {
-    /// How long it may be used, in milliseconds.
+    /// Invitation lifetime, in milliseconds.
     pub for_ms: u64,
-    /// The only name under which it registers somebody; any name if this is left out.
+    /// The only user name that the invitation can register. If omitted, any name is allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
 
-/// Answer to it.
+/// Response body of `POST /api/v1/users/invitations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Invitation {
-    /// The secret, which is kept nowhere: whoever shows it may register, once.
+    /// The single-use secret that authorizes a registration. The cluster does not store it.
     pub invitation: String,
-    /// Until when.
+    /// Expiry time.
     pub until: Date,
-    /// For an invitation with a name: the line for `client join`, which also says where the cluster is and how to recognise it.
+    /// For a named invitation, the code for `client join`. It also contains the node addresses and the CA fingerprint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub line: Option<String>,
 }
 
-/// Answer to a command on the table of users.
+/// The response to a user management request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UserChanged {
-    /// Entries of the log up to and including it.
+    /// Commit index of the change.
     pub commit: u64,
-    /// Who it was about.
+    /// The affected user.
     pub user: UserId,
 }
 
-/// Answer of `GET /api/v1/users`.
+/// Response body of `GET /api/v1/users`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Users {
-    /// Entries of the log that the answer comes from.
+    /// Commit index at which the list was read.
     pub commit: u64,
-    /// In the order of their ids.
+    /// The users, sorted by ID.
     pub users: Vec<User>,
-    /// Whether there are more: ask again with `after=` the last id.
+    /// Whether more users exist. To get the next page, pass the last ID as `after=`.
     pub more: bool,
 }
 
-/// Body of `POST /api/v1/images/rights`, signed.
+/// Signed request body of `POST /api/v1/images/rights`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RightsRequest {
-    /// The whole header of the locked image, in base64.
+    /// The encrypted image's complete header, base64-encoded.
     pub header: String,
-    /// What shall be done.
+    /// The operation to perform.
     pub action: ImageAction,
 }
 
-/// Answer to it.
+/// Response body of `POST /api/v1/images/rights`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RightsAnswer {
-    /// Entries of the log up to and including what was done.
+    /// Commit index of the operation.
     pub commit: u64,
     /// The image.
     pub image: ImageId,
-    /// The right that it was about as it was then; none for the owner's own views and for what is about the whole image.
+    /// The affected user's view counters at the time of the operation. Null for the owner's own views and for
+    /// image-wide operations.
     pub right: Option<Right>,
-    /// Until when a lease may be used.
+    /// For a lease, its expiry time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Date>,
-    /// For a view or a lease: the key of the image, encrypted to the user's present key, in base64.
+    /// For a view or lease, the image key, encrypted to the user's current key and base64-encoded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
 }
 
-/// Body of `POST /api/v1/images/look`, signed. It spends nothing.
+/// Signed request body of `POST /api/v1/images/look`. Does not spend a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LookRequest {
-    /// The whole header of the locked image, in base64.
+    /// The encrypted image's complete header, base64-encoded.
     pub header: String,
-    /// Audit entries behind this number; for the owner.
+    /// Return audit entries after this sequence number. Owner only.
     #[serde(default)]
     pub after: u64,
 }
 
-/// Answer to it.
+/// Response body of `POST /api/v1/images/look`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Look {
-    /// Entries of the log that the answer comes from.
+    /// Commit index at which the permissions were read.
     pub commit: u64,
     /// The image.
     pub image: ImageId,
-    /// Its owner.
+    /// The image's owner.
     pub owner: UserId,
-    /// When the rights end.
+    /// The time at which the permissions expire.
     pub expires: Option<Date>,
-    /// The caller's own right; none for an owner who is not named.
+    /// Your view counters. Null for an owner who is not also a recipient.
     pub right: Option<Right>,
-    /// For the owner.
+    /// Additional details, returned only to the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owned: Option<OwnersLook>,
 }
 
-/// What only the owner of an image sees.
+/// Image details that are visible only to the owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OwnersLook {
-    /// Everybody's right.
+    /// The view counters of every recipient.
     #[schema(value_type = BTreeMap<String, Right>)]
     pub rights: BTreeMap<UserId, Right>,
-    /// What the wrap says.
+    /// The terms stored in the image's wrap.
     pub terms: WrapTerms,
-    /// Whether views of a lease may be given back now.
+    /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
-    /// Audit entries behind the number that was asked for.
+    /// The audit entries after the requested sequence number.
     pub audit: Vec<AuditEntry>,
-    /// How many there are in all.
+    /// Total number of audit entries.
     pub entries: u64,
-    /// The last link of the chain.
+    /// The latest hash in the audit chain.
     pub link: Link,
 }
 
-/// Answer of `GET /api/v1/images`, signed: the caller's own images of which the ledger knows anything.
+/// Response body of the signed `GET /api/v1/images`: your images that have a record in the ledger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Images {
-    /// Entries of the log that the answer comes from.
+    /// Commit index at which the list was read.
     pub commit: u64,
-    /// In the order of their ids.
+    /// The images, sorted by ID.
     pub images: Vec<OwnedImage>,
-    /// Whether there are more: ask again with `after=` the last id.
+    /// Whether more images exist. To get the next page, pass the last ID as `after=`.
     pub more: bool,
 }
 
-/// One of them.
+/// An image that you own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OwnedImage {
     /// The image.
     pub image: ImageId,
-    /// When the rights end.
+    /// The time at which the permissions expire.
     pub expires: Option<Date>,
-    /// Everybody's right.
+    /// The view counters of every recipient.
     #[schema(value_type = BTreeMap<String, Right>)]
     pub rights: BTreeMap<UserId, Right>,
-    /// Entries of its audit chain.
+    /// Number of entries in the image's audit chain.
     pub entries: u64,
 }
 
-/// Body of `POST /api/v1/images/header`, signed: a client locks an image by itself and asks for the header alone. No picture comes here.
-/// What draws a nonce is the node; a request that brings one is refused.
+/// Signed request body of `POST /api/v1/images/header`. Requests a header for an image that the client encrypts
+/// locally, without uploading the image.
+///
+/// The node generates the nonce, and rejects requests that include one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HeaderRequest {
-    /// Bytes of the original.
+    /// Size of the original, in bytes.
     pub payload_bytes: u64,
     /// Media type of the original.
     pub media_type: String,
-    /// Its file name.
+    /// File name of the original.
     pub name: String,
-    /// Who may open it how often; the owner is the caller.
+    /// Number of views granted to each user. The caller becomes the owner.
     #[schema(value_type = BTreeMap<String, u64>)]
     pub rights: BTreeMap<UserId, u64>,
-    /// When the rights end.
+    /// The time at which the permissions expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<Date>,
-    /// Whether views of a lease may be given back.
+    /// Whether unused leased views can be returned.
     #[serde(default)]
     pub leases_returnable: bool,
-    /// The key that the client has drawn, encrypted to the cluster, in base64.
+    /// The client-generated data key, encrypted to the cluster and base64-encoded.
     pub data_key: String,
 }
 
-/// Answer to it.
+/// Response body of `POST /api/v1/images/header`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HeaderAnswer {
-    /// The finished header, in base64.
+    /// The complete header, base64-encoded.
     pub header: String,
 }
 
-/// Routes and queries of users and rights, in one place for both sides.
+/// HTTP routes for users and rights, shared by the client and the server.
 pub mod route {
     /// `GET`: a [`ClusterIdentity`](super::ClusterIdentity).
     pub const IDENTITY: &str = "/api/v1/cluster/identity";
@@ -235,9 +238,9 @@ pub mod route {
     pub const KEYS: &str = "/api/v1/users/keys";
     /// `POST`: an [`InvitationRequest`](super::InvitationRequest).
     pub const INVITATIONS: &str = "/api/v1/users/invitations";
-    /// `DELETE`: the user is expelled.
+    /// `DELETE`: expels the user.
     pub const USER: &str = "/api/v1/users/{user}";
-    /// `GET`: one's own [`Images`](super::Images).
+    /// `GET`: the caller's [`Images`](super::Images).
     pub const IMAGES: &str = "/api/v1/images";
     /// `POST`: a [`RightsRequest`](super::RightsRequest).
     pub const RIGHTS: &str = "/api/v1/images/rights";
@@ -247,10 +250,11 @@ pub mod route {
     pub const HEADER: &str = "/api/v1/images/header";
 }
 
-/// Parses who may open an image how often, as people type it and as the query of a seal has it: `bob=3,carol=1`, by name or id.
+/// Parses per-user view counts such as `bob=3,carol=1`, as used on the command line and in the seal query. Users are
+/// given by name or ID.
 ///
 /// # Errors
-/// One line that says what is wrong.
+/// Returns a one-line description of the problem.
 pub fn parse_rights(text: &str) -> Result<Vec<(String, u64)>, String> {
     use crate::protocol::rights::{MOST_RIGHTS, MOST_VIEWS};
     use crate::units::parse::whole;
@@ -311,7 +315,7 @@ mod tests {
         }
     }
 
-    /// A client that seals by itself must not be able to choose the nonce of the wrap.
+    /// A client that seals locally must not be able to choose the wrap's nonce.
     #[test]
     fn a_header_request_cannot_choose_the_nonce() {
         let body =

@@ -1,4 +1,4 @@
-//! The status of a node, and of the other nodes as it sees them.
+//! The status that a node reports about itself and its peers.
 
 use std::fmt;
 
@@ -11,17 +11,17 @@ use crate::protocol::election_cause::Cause;
 use crate::protocol::forward_compat::{if_known, known_items};
 use crate::protocol::network_faults::LinkFault;
 
-/// The life of a node: Active → Failed → Recovering → Active, and Stopping at the end. It starts in Recovering.
+/// A node's lifecycle state: Active → Failed → Recovering → Active, and finally Stopping. Nodes start in Recovering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Takes part in everything.
+    /// Fully operational.
     Active,
     /// Ignores all communication (a simulated failure).
     Failed,
-    /// Votes and appends, takes no jobs until its state is in sync.
+    /// Votes and replicates, but accepts no jobs until it has caught up.
     Recovering,
-    /// It was told to stop: finishes its jobs, takes no new ones, leads no more.
+    /// Shutting down: finishes its jobs, accepts no new ones, and gives up leadership.
     Stopping,
 }
 
@@ -36,17 +36,17 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// The part that a node plays in Raft.
+/// A node's role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RaftRole {
-    /// Confirmed by a majority in its term.
+    /// Elected by a majority for the current term.
     Leader,
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks for votes.
+    /// Requesting votes.
     Candidate,
-    /// Gets the log, does not vote.
+    /// Replicates the log without voting.
     Learner,
 }
 
@@ -61,7 +61,7 @@ impl fmt::Display for RaftRole {
     }
 }
 
-/// Who coordinates, since which term. A fact only when Raft has confirmed it.
+/// A coordinator and the term in which it was elected. Authoritative only after Raft has confirmed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct Leadership {
     /// The term in which a majority voted for the node.
@@ -70,17 +70,17 @@ pub struct Leadership {
     pub node: NodeId,
 }
 
-/// How a node knows that its data is an older copy of its own.
+/// Evidence that a node's data was rolled back to an older copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct OldCopy {
-    /// Where its log ends.
+    /// The node's current last log position.
     pub has: LogPosition,
-    /// Up to where it had confirmed the log to the leader.
+    /// The last log position that the node had acknowledged to the leader.
     pub had: LogPosition,
 }
 
 impl OldCopy {
-    /// Tells the operator what happened and what to do.
+    /// Describes the problem and the recovery steps for the operator.
     pub fn advice(&self, node: NodeId, address: &str) -> String {
         let OldCopy { has, had } = self;
         format!(
@@ -90,123 +90,126 @@ impl OldCopy {
     }
 }
 
-/// Answer of `GET /api/v1/status`: one node, by its own word.
+/// Response body of `GET /api/v1/status`: a node's self-reported status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeStatus {
-    /// The node.
+    /// The node ID.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// Its HTTP address, `host:port`.
+    /// The HTTP address, as `host:port`.
     pub address: String,
-    /// Version of the program.
+    /// The version of the node's binary.
     pub version: String,
-    /// The cluster's level, as far as the node knows; a release that does not say it knows the oldest only.
+    /// The cluster version known to the node. Releases that omit this field support only the oldest version.
     #[serde(default)]
     pub level: Level,
-    /// The newest level that the program knows. When all know a later one than the cluster's, the upgrade can be finished.
+    /// The newest cluster version that the binary supports. An upgrade can be finished once every node supports a newer
+    /// version than the cluster's.
     #[serde(default)]
     pub newest_level: Level,
     /// Active, Failed, Recovering or Stopping.
     pub state: NodeState,
-    /// Whether it was shut down by command: its process lives, and it takes part in nothing until it is told to restart.
+    /// Whether the node is in standby after a shutdown command. The process keeps running, but is inactive until it
+    /// receives a restart command.
     #[serde(default)]
     pub stands_by: bool,
-    /// Whether it keeps out of the cluster because this incarnation of its data directory does not vote: it waits to be taken in.
+    /// Whether the node is waiting to be added, because this incarnation of its data directory is not a voter.
     #[serde(default)]
     pub is_outsider: bool,
-    /// Set if it keeps out because its data is an older copy of its own, for example a restored backup.
+    /// Set if the node is excluded because its data is stale, for example after restoring a backup.
     #[serde(default)]
     pub old_copy: Option<OldCopy>,
-    /// The nodes whose data is lost or an older copy, if no majority of the members is left without them; else empty.
+    /// The nodes with lost or stale data, if the remaining members do not form a majority. Otherwise empty.
     #[serde(default)]
     pub lost_majority: Vec<NodeId>,
-    /// Its part in Raft.
+    /// The node's Raft role.
     pub role: RaftRole,
-    /// Its term.
+    /// The node's current term.
     pub term: Term,
-    /// The confirmed coordinator that it knows. A node that leads knows none while no majority confirms it.
+    /// The confirmed coordinator known to the node. A leader reports null while it lacks a quorum.
     pub coordinator: Option<Leadership>,
-    /// Milliseconds for which no majority has confirmed a leader, as far as the node knows; none if one has within the last second.
+    /// Time since the node last saw a leader confirmed by a quorum, in milliseconds. Null if that was within the last
+    /// second.
     #[serde(default)]
     pub without_quorum_ms: Option<u64>,
-    /// Why that one was elected, once its record has come through the log.
+    /// The reason the coordinator was elected, once the election record has been replicated.
     #[serde(default, deserialize_with = "if_known")]
     pub cause: Option<Cause>,
-    /// Its load in jobs per worker.
+    /// Load, in jobs per worker.
     pub load: Load,
-    /// Image workers.
+    /// Number of image workers.
     pub workers: u32,
-    /// Jobs that wait for a worker.
+    /// Number of queued jobs.
     pub queued: u32,
-    /// Jobs that a worker is doing.
+    /// Number of running jobs.
     pub running: u32,
-    /// Jobs done since the start.
+    /// Jobs completed since startup.
     pub jobs_done: u64,
-    /// Jobs refused as Busy since the start.
+    /// Jobs rejected as Busy since startup.
     pub jobs_refused: u64,
-    /// Answers given from the cache of repeated request ids.
+    /// Responses served from the deduplication cache.
     pub repeats_answered: u64,
-    /// Placements made as coordinator since the start.
+    /// Jobs placed as coordinator since startup.
     pub placements: u64,
-    /// Entries of the log known to be committed (index of the last one + 1).
+    /// Number of log entries known to be committed (last index + 1).
     pub commit: u64,
-    /// Entries applied.
+    /// Number of log entries applied.
     pub applied: u64,
-    /// Where its log ends.
+    /// The node's last log position.
     pub last_log: LogPosition,
-    /// Milliseconds since the start.
+    /// Uptime, in milliseconds.
     pub uptime_ms: u64,
-    /// Processor time used since the start, in milliseconds.
+    /// CPU time used since startup, in milliseconds.
     pub cpu_ms: u64,
-    /// Resident memory in bytes, now.
+    /// Current resident memory, in bytes.
     pub memory_bytes: u64,
-    /// The cluster id in hexadecimal, once the node has learned it.
+    /// The hex-encoded cluster ID, once known.
     pub cluster_id: Option<String>,
-    /// The simulated faults of its links; empty when all are as good as new.
+    /// The simulated link faults in effect.
     #[serde(default, deserialize_with = "known_items")]
     pub faults: Vec<LinkFault>,
-    /// As leader: members whose clocks are wrong.
+    /// Members with clock skew. Reported only by the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub wrong_clocks: Vec<WrongClock>,
-    /// What the node has of everything that can run out.
+    /// Resource usage and limits.
     #[serde(default)]
     pub resources: Resources,
-    /// What will be wrong soon, or is.
+    /// Warnings about current or imminent problems.
     #[serde(default, deserialize_with = "known_items", skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
-    /// The other nodes as this one sees them.
+    /// This node's view of its peers.
     pub peers: Vec<PeerStatus>,
 }
 
-/// What a node has of everything that can run out.
+/// A node's resource usage and limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Resources {
-    /// What the ledger takes, in bytes.
+    /// Ledger size, in bytes.
     pub ledger_bytes: u64,
-    /// What it may take (`limits.ledger_mib`).
+    /// Maximum ledger size, in bytes (`limits.ledger_mib`).
     pub ledger_limit_bytes: u64,
-    /// What is free on the disk with the node's data.
+    /// Free space on the data disk, in bytes.
     pub disk_free_bytes: u64,
-    /// The size of that disk.
+    /// Total size of the data disk, in bytes.
     pub disk_bytes: u64,
-    /// When the node's certificate ends, in milliseconds since 1970.
+    /// Expiry time of the node's certificate, in Unix milliseconds.
     pub certificate_ends_unix_ms: u64,
 }
 
-/// Something that an operator should do before it is too late.
+/// A condition that needs an operator's attention before it causes a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Warning {
-    /// What it is about.
+    /// The affected resource.
     pub about: WarningAbout,
-    /// What is wrong, and what to do, for people.
+    /// Human-readable description of the problem and its remedy.
     pub text: String,
-    /// Since when, in milliseconds since 1970.
+    /// Time the warning was first raised, in Unix milliseconds.
     pub since_unix_ms: u64,
 }
 
-/// What a warning is about.
+/// The resource that a warning refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WarningAbout {
@@ -214,36 +217,36 @@ pub enum WarningAbout {
     Ledger,
     /// The disk is nearly full.
     Disk,
-    /// The node's certificate ends.
+    /// The node's certificate is about to expire.
     Certificate,
 }
 
-/// Answer of `POST /api/v1/cluster/upgrade`.
+/// Response body of `POST /api/v1/cluster/upgrade`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Upgraded {
-    /// The cluster's level from now on.
+    /// The new cluster version.
     pub level: Level,
 }
 
-/// Answer to the commands to shut a node down and to restart it.
+/// The response to a shutdown or restart command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StandbyAnswer {
-    /// The node.
+    /// The node ID.
     pub node: NodeId,
-    /// Whether it stood by when the command came.
+    /// Whether the node was in standby before the command.
     pub stood_by: bool,
 }
 
-/// A member's clock that is far from the date on which a majority of the clocks agrees.
+/// A member whose clock differs significantly from the time agreed by the majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WrongClock {
-    /// Whose.
+    /// The node with the skewed clock.
     pub node: NodeId,
-    /// By how many milliseconds it is ahead; less than 0 if it is behind.
+    /// Clock offset, in milliseconds. Positive if the clock is ahead, negative if it is behind.
     pub ahead_ms: i64,
 }
 
-/// Writes the difference in the largest unit that gives a number of at least two.
+/// Formats the offset in the largest unit that yields a value of at least two.
 impl fmt::Display for WrongClock {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let WrongClock { node, ahead_ms } = *self;
@@ -255,21 +258,21 @@ impl fmt::Display for WrongClock {
     }
 }
 
-/// Another node, as one node sees it by its heartbeats.
+/// A peer's status, based on its heartbeats.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PeerStatus {
-    /// The other node.
+    /// The peer's node ID.
     pub node: NodeId,
-    /// Where it answers HTTP, `host:port`.
+    /// The peer's HTTP address, as `host:port`.
     #[serde(default)]
     pub address: Option<String>,
-    /// What its last heartbeat said.
+    /// The state reported in the last heartbeat.
     pub state: NodeState,
-    /// Its load by its last heartbeat.
+    /// The load reported in the last heartbeat.
     pub load: Load,
-    /// Milliseconds since its last heartbeat, if there ever was one.
+    /// Time since the last heartbeat, in milliseconds. Null if none was received.
     pub last_seen_ms: Option<u64>,
-    /// Why this node cannot reach it, if it cannot.
+    /// The reason the peer is unreachable, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

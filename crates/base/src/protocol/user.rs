@@ -1,27 +1,27 @@
-//! Users, their keys, and the commands that change them.
+//! Users, their public keys, and user table commands.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{UserId, UserKeyId, hexadecimal_id};
 
-/// The longest user name, in bytes.
+/// Maximum user name length, in bytes.
 pub const NAME_LIMIT: usize = 64;
 
-/// How far the time of a signed request may be from the date of its log entry, in milliseconds: two minutes.
+/// Maximum difference between a request's signing time and its log entry's timestamp, in milliseconds: two minutes.
 pub const SIGNED_WITHIN_MS: u64 = 120_000;
 
 hexadecimal_id!(
-    /// The public half of a key.
+    /// A public key.
     PublicKey, 32, "a public key", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
-    /// The hash of an invitation's secret: only who was given the secret can show what it is the hash of.
+    /// The hash of an invitation secret. Redeeming the invitation requires the secret itself.
     InvitationId, 32, "the hash of an invitation", "^[0-9A-Fa-f]{64}$"
 );
 
 hexadecimal_id!(
-    /// BLAKE3-256 of the body of a signed request.
+    /// The BLAKE3-256 hash of a signed request's body.
     BodyHash, 32, "the hash of a body", "^[0-9A-Fa-f]{64}$"
 );
 
@@ -31,28 +31,29 @@ impl BodyHash {
     }
 }
 
-/// Milliseconds since 1970, by the clocks of the cluster's majority where the field names no other clock. Expiry and signatures are compared
-/// with it; for spans of time there is the ledger's [`Stamp`](crate::protocol::ledger::Stamp).
+/// A timestamp in Unix milliseconds, according to the majority of the cluster's clocks unless the field specifies
+/// another clock. Used for expiry and signature checks. Elapsed time is measured with the ledger's
+/// [`Stamp`](crate::protocol::ledger::Stamp) instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
 pub struct Date(pub u64);
 
-/// The public halves of a user's two keys.
+/// A user's two public keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 pub struct UserKeys {
-    /// Ed25519 (RFC 8032): checks what the user has signed.
+    /// The Ed25519 key (RFC 8032) that verifies the user's signatures.
     pub signing: PublicKey,
-    /// X25519 (RFC 7748): what is for the user alone is encrypted to it.
+    /// The X25519 key (RFC 7748) for encrypting data to the user.
     pub agreement: PublicKey,
 }
 
 impl UserKeys {
-    /// The id of the user who registers with these keys. It stays the same when the keys are replaced.
+    /// Derives the ID of the user who registers with these keys. Key rotation does not change a user's ID.
     pub fn user(&self) -> UserId {
         UserId(self.hash("image-cloud 2026 user id v1"))
     }
 
-    /// The id of these keys.
+    /// Derives the ID of this key pair.
     pub fn id(&self) -> UserKeyId {
         let hash = self.hash("image-cloud 2026 user key id v1");
         UserKeyId(*hash.first_chunk().expect("a hash has 32 bytes"))
@@ -65,80 +66,77 @@ impl UserKeys {
     }
 }
 
-/// The part of a signature that goes into the log. The node that got the request has checked the signature itself. `apply` checks that the
-/// user still has these keys, and that the request is recent.
+/// The signature metadata stored in the log. The receiving node verifies the signature itself; `apply` checks that the
+/// keys are still current and that the request is recent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signed {
-    /// The keys that made the signature.
+    /// ID of the signing key.
     pub key: UserKeyId,
-    /// When the signature was made, by the signer's clock.
+    /// Signing time, according to the signer's clock.
     pub at: Date,
 }
 
-/// Why somebody may register.
+/// The authorization for a registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admission {
-    /// The node that got the request listens on loopback, where nobody needs an invitation.
+    /// The receiving node listens on loopback, where no invitation is required.
     Open,
-    /// The user has this invitation, which the registration uses up.
+    /// The user presented this invitation, which the registration consumes.
     Invited(InvitationId),
 }
 
-/// A command on the table of users. Add new variants at the end: on disk a variant is its number.
+/// A user table command. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserCommand {
-    /// Registers the caller, who has signed with `keys`.
+    /// Registers the caller. Must be signed with `keys`.
     Register {
-        /// The name, which belongs to the first user who registers it.
+        /// The user name, assigned to the first user who registers it.
         name: String,
         keys: UserKeys,
         admission: Admission,
     },
-    /// Replaces the keys of the caller, who has signed with the old ones.
+    /// Replaces the caller's keys. Must be signed with the old keys.
     Rotate {
         /// The new keys.
         to: UserKeys,
     },
-    /// Lets one user register who knows the secret. Only for administrators.
+    /// Creates a single-use invitation. Administrators only.
     Invite {
         /// The hash of the secret.
         invitation: InvitationId,
-        /// When the invitation ends.
+        /// Expiry time.
         until: Date,
     },
-    /// Expels a user, whose later requests are all refused. Only for administrators.
-    Expel {
-        /// The user to expel.
-        user: UserId,
-    },
-    /// Lets a user whose keys are lost register the name again, with other keys. Only for administrators.
+    /// Expels a user, so that all of their later requests are rejected. Administrators only.
+    Expel { user: UserId },
+    /// Allows a user who lost their keys to re-register the name with new keys. Administrators only.
     Reset {
         user: UserId,
-        /// Until when.
+        /// Deadline for re-registering.
         until: Date,
     },
 }
 
-/// A user as everybody may see.
+/// A user's public record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct User {
-    /// Who it is, whatever the keys are.
+    /// The user ID, which is stable across key changes.
     pub id: UserId,
-    /// The name.
+    /// The user name.
     pub name: String,
-    /// The present keys.
+    /// The user's current public keys.
     pub keys: UserKeys,
     /// Whether the user was expelled.
     pub is_expelled: bool,
-    /// When an administrator let the user have new keys, if that was so. Whoever shares with the user should know.
+    /// The time an administrator reset the user's keys, if ever. Anyone sharing with this user should be warned.
     #[serde(default)]
     pub reset: Option<Date>,
 }
 
-/// Returns the user who is to get views. `known` is the user whom the cluster has under this name or id.
+/// Validates the recipient of a grant. `known` is the result of looking up `name_or_id` in the cluster.
 ///
 /// # Errors
-/// One line that says what to do.
+/// Returns a one-line message if the user is unknown or expelled.
 pub fn reader(name_or_id: &str, known: Option<User>) -> Result<User, String> {
     let shown = name_or_id.escape_debug();
     match known {
@@ -156,12 +154,12 @@ pub fn reader(name_or_id: &str, known: Option<User>) -> Result<User, String> {
     }
 }
 
-/// Checks that this text can be a user's name.
+/// Validates a user name.
 ///
 /// # Errors
-/// One line that says what to do.
+/// Returns a one-line description of the problem.
 pub fn check_name(name: &str) -> Result<(), String> {
-    // Other alphabets have letters that look like these, or are invisible. With them, one name could pass for another.
+    // Allow only ASCII, because homoglyphs and invisible characters would enable impersonation.
     let is_usual = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-' | '@' | '+');
     let shown = name.escape_debug();
     if name.is_empty() || name.len() > NAME_LIMIT {

@@ -1,16 +1,16 @@
-//! Writes counts, sizes and durations as people read them. [`typed`](super::typed) does the reverse.
+//! Human-readable formatting of counts, sizes and durations. See [`typed`](super::parse) for parsing.
 
 use std::time::Duration;
 
-/// Milliseconds of each unit, from the longest one.
+/// Each unit's length in milliseconds and its suffix, longest unit first.
 const UNITS: [(u128, &str); 5] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
 
-/// A number and its noun: `1 view`, `3 views`.
+/// Formats a number with the matching noun, e.g. `1 view` or `3 views`.
 pub fn count(number: u64, one: &str, more: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { more })
 }
 
-/// A list in words: `1, 2 and 3`; an empty text for an empty list.
+/// Formats a list, e.g. `1, 2 and 3`. Returns an empty string for an empty list.
 pub fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     match items.split_last() {
@@ -19,7 +19,7 @@ pub fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     }
 }
 
-/// A size: `312 KiB`.
+/// Formats a byte size, e.g. `312 KiB`.
 pub fn size(bytes: u64) -> String {
     match bytes {
         0..1024 => format!("{bytes} B"),
@@ -29,7 +29,8 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// A duration in the longest unit of which it is a whole number: `30d`, `90s`, `500ms`. People can type it like that, too.
+/// Formats a duration in the largest unit that divides it evenly, e.g. `30d`, `90s` or `500ms`. The output is also
+/// valid input.
 pub fn duration(time: Duration) -> String {
     let milliseconds = time.as_millis();
     let fits = |(length, _): &(u128, &str)| milliseconds >= *length && milliseconds.is_multiple_of(*length);
@@ -57,7 +58,7 @@ mod tests {
         assert_eq!([12, 2048, 3_670_016, 3 << 30].map(size), ["12 B", "2 KiB", "3.5 MiB", "3.00 GiB"]);
     }
 
-    /// People may copy a duration from an error message into a command.
+    /// Users may copy a duration from an error message into a command.
     #[test]
     fn written_durations_can_be_parsed() {
         for (milliseconds, text) in [

@@ -1,11 +1,11 @@
-//! Parses the durations and whole numbers that people type, so that all commands and files accept the same forms.
+//! Parsers for user-supplied durations and integers, shared so that all commands and files accept the same syntax.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Milliseconds and names of each unit, the longest one first.
+/// Each unit's length in milliseconds and its accepted names, longest unit first.
 const UNITS: [(f64, &[&str]); 6] = [
     (604_800e3, &["w", "week", "weeks"]),
     (86_400e3, &["d", "day", "days"]),
@@ -15,13 +15,13 @@ const UNITS: [(f64, &[&str]); 6] = [
     (1.0, &["ms", "msec", "msecs", "millisecond", "milliseconds"]),
 ];
 
-/// The thousands separators of various countries.
+/// Thousands separators used in various locales.
 const SEPARATORS: [char; 7] = [',', ' ', '\'', '_', '’', '\u{a0}', '\u{202f}'];
 
-/// Parses `5s`, `500ms`, `1.5 h`, `1h30m`, `2 weeks`.
+/// Parses a duration such as `5s`, `500ms`, `1.5 h`, `1h30m` or `2 weeks`.
 ///
 /// # Errors
-/// One line that says how to write it.
+/// Returns a one-line message that shows the expected syntax.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let wrong = || {
         let shown = text.escape_debug();
@@ -44,22 +44,22 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 }
 
 fn unit(name: &str) -> Option<f64> {
-    // `M` may mean months, so the short units must be in lower case.
+    // `M` could mean months, so single-character units are case-sensitive.
     let name = if name.len() > 1 { name.to_lowercase() } else { name.to_owned() };
     UNITS.iter().find(|(_, names)| names.contains(&name.as_str())).map(|(milliseconds, _)| *milliseconds)
 }
 
-/// Parses milliseconds: a plain number, or a [`duration`].
+/// Parses a number of milliseconds, given as a plain integer or a duration with units.
 ///
 /// # Errors
-/// One line that says how to write it.
+/// Returns a one-line message that shows the expected syntax.
 pub fn milliseconds(text: &str) -> Result<u64, String> {
     let plain = whole(0..=u64::MAX)(text);
     plain.or_else(|_| duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// Returns a parser of whole numbers in this range. It accepts `1000`, and with a thousands separator `1,000`, `1 000`, `1'000` or `1_000`.
-/// A point is refused, because `1.000` is one in some countries and a thousand in others.
+/// Returns a parser for integers in `range`. It accepts `1000`, `1,000`, `1 000`, `1'000` and `1_000`. A period is
+/// rejected, because `1.000` means one in some locales and one thousand in others.
 pub fn whole<N>(range: RangeInclusive<N>) -> impl Fn(&str) -> Result<N, String> + Clone + Send + Sync + 'static
 where
     N: FromStr + PartialOrd + Display + Clone + Send + Sync + 'static,
@@ -73,7 +73,7 @@ where
     }
 }
 
-/// Removes the thousands separators. None if they do not separate groups of three digits.
+/// Removes thousands separators. Returns `None` unless they delimit groups of three digits.
 fn digits(text: &str) -> Option<String> {
     let Some((first, others)) = text.split_once(SEPARATORS) else { return Some(text.to_owned()) };
     let first_digits = first.trim_start_matches(['-', '+']);

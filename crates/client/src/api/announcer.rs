@@ -1,6 +1,6 @@
-//! For each node, the client has one announcer, which announces all requests to that node, with one POST at a time. Requests that arrive
-//! during a POST share the next one. So fifty concurrent requests cost only a few announcements, and a node that hangs delays no other
-//! node.
+//! Batches job announcements. The client runs one announcer per node, with at most one POST in flight. Requests that
+//! arrive during a POST are batched into the next one, so fifty concurrent requests need only a few announcements, and
+//! a hung node does not delay the others.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,36 +19,36 @@ use super::node_state::{Health, KnownNode};
 use super::settings::ClientSettings;
 use super::signer::Signer;
 
-/// The most requests that wait for one announcer. For further ones the node counts as not answering.
+/// Maximum number of requests queued per announcer. Further requests treat the node as unresponsive.
 pub(super) const WAITING_LIMIT: usize = 4096;
 
-/// The shortest interval between announcements while they carry several requests. Under load, an exchange costs more than the few requests
-/// in it, and a request that did not wait here would wait for a worker instead.
+/// Minimum interval between announcements while they carry multiple requests. Under load, a round trip costs more than
+/// the few requests in it, and a request that skipped this wait would queue for a worker instead.
 const GATHERING: Duration = Duration::from_millis(5);
 
 /// Index of a node in the client's settings.
 pub(crate) type Index = usize;
 
-/// What a node's announcer reports to a waiting request.
+/// An update from a node's announcer to a pending request.
 #[derive(Clone, Debug)]
 pub(crate) enum Word {
-    /// The node takes longer than the announce timeout. Wait for it only if no other node answers.
+    /// The node exceeded the announce timeout. Keep waiting only if no other node responds.
     Late,
-    /// The node will not answer in this round.
+    /// The node will not respond in this round.
     NoAnswer,
-    /// The node refuses for good, for example because the caller has no right to this.
+    /// The node returned a non-retryable error, e.g. because the caller lacks permission.
     Refused(AttemptError),
     Answer {
         response: EncryptionResponse,
-        /// When the node was asked. The load in its answer does not include jobs that were placed later.
+        /// When the announcement was sent. The reported load does not include jobs placed after that.
         asked: Moment,
     },
 }
 
-/// A request that waits to be announced, and where to send the node's answer.
+/// A request waiting to be announced, with the channel for the node's response.
 pub(crate) struct Waiting {
     pub request: EncryptionRequest,
-    /// Signs the announcement, for nodes that answer only registered users.
+    /// Signs the announcement, for nodes that serve only registered users.
     pub signer: Option<Arc<Signer>>,
     pub words: mpsc::Sender<(Index, Word)>,
 }
@@ -59,7 +59,7 @@ impl Waiting {
     }
 }
 
-/// The task that announces requests to one node. It ends when the last `Cluster` is dropped.
+/// The task that announces requests to one node. It exits when the last `Cluster` is dropped.
 pub(super) struct Announcer {
     pub index: Index,
     pub node: Arc<KnownNode>,
@@ -83,19 +83,19 @@ impl Announcer {
             if self.node.health() == Health::Silent {
                 tokio::time::sleep(self.settings.probe_interval.saturating_sub(now().since(last_try))).await;
             }
-            // A client that sends one request after the other never waits here.
+            // A client that sends requests sequentially never waits here.
             if last_batch > 1 {
                 tokio::time::sleep(GATHERING.saturating_sub(now().since(last_try))).await;
             }
             while let Ok(next) = self.inbox.try_recv() {
                 waiting.push_back(next);
             }
-            // Some of the waiting requests may have been placed meanwhile. A node that was away does not get these: as coordinator it would
-            // count jobs that never come. If no request is left, an empty announcement finds out whether the node answers again.
+            // Drop requests that have been placed in the meantime. If a recovering node is the coordinator, it would
+            // otherwise count jobs that never arrive. If none are left, an empty announcement serves as a health probe.
             if self.node.health() != Health::Answers {
                 waiting.retain(|one| !one.words.is_closed());
             }
-            // An announcement has one signature, so the requests of other users go into the next one.
+            // An announcement has a single signature, so other users' requests go into the next batch.
             let user = waiting.front().and_then(Waiting::user);
             let of_one = waiting.iter().take(Announcement::LIMIT).take_while(|one| one.user() == user).count();
             let batch: Vec<Waiting> = waiting.drain(..of_one).collect();
@@ -129,8 +129,8 @@ impl Announcer {
         }
     }
 
-    /// Sends one POST. After the announce timeout, the waiting requests learn that the node is late. If the POST hangs, its connection is
-    /// dropped.
+    /// Sends one batch. Notifies its requests if the announce timeout expires, and drops the connection if the POST
+    /// hangs.
     async fn exchange(&self, batch: &[Waiting]) -> Result<Vec<EncryptionResponse>, AttemptError> {
         let requests: Vec<EncryptionRequest> = batch.iter().map(|one| one.request.clone()).collect();
         let body = serde_json::to_vec(&Announcement { requests })
@@ -168,8 +168,8 @@ impl Announcer {
     }
 }
 
-/// Reports a word to a waiting request. This never blocks, because the channel has room for all words about one request. If the request is
-/// placed already, nobody listens, and the word is dropped.
+/// Sends an event to a pending request. Never blocks, because the channel has capacity for all of a request's events.
+/// The event is dropped if the request has already been placed.
 fn tell(one: &Waiting, index: Index, word: Word) {
     let _ = one.words.try_send((index, word));
 }

@@ -1,4 +1,4 @@
-//! Downloads a backup of the replicated state piece by piece, so that it is never in memory as a whole.
+//! Streams a backup of the replicated state without holding it in memory.
 
 use std::time::Duration;
 
@@ -10,20 +10,17 @@ use tokio::time::timeout;
 use super::cluster::Cluster;
 use super::error::{AttemptError, ClientError};
 
-/// A node that sends nothing for this long counts as lost.
+/// The download fails if the node sends no data for this long.
 const SILENCE: Duration = Duration::from_secs(25);
 
-/// A backup that is being downloaded.
+/// A backup download in progress.
 pub struct Download {
     response: Response,
     check: Check,
 }
 
 impl Cluster {
-    /// Starts the download of a backup, which has everything that the cluster has committed by now.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Starts downloading a backup that includes everything committed so far.
     pub async fn backup(&self) -> Result<Download, ClientError> {
         let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{}", route::BACKUP));
         let response = self.at_leader(build, async |response| Ok(response)).await?;
@@ -32,10 +29,10 @@ impl Cluster {
 }
 
 impl Download {
-    /// Returns the next piece, or none after the last one.
+    /// Returns the next chunk, or `None` at the end of the backup.
     ///
     /// # Errors
-    /// The node is lost.
+    /// Fails if the connection is lost or times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let piece = match timeout(SILENCE, self.response.chunk()).await {
             Ok(piece) => piece.map_err(|error| self.failed(AttemptError::from_transport(&error)))?,
@@ -47,10 +44,10 @@ impl Download {
         Ok(piece)
     }
 
-    /// Checks that all pieces together are a complete backup, and returns the backup's description.
+    /// Verifies the downloaded backup and returns its metadata.
     ///
     /// # Errors
-    /// The backup is incomplete or damaged.
+    /// Fails if the backup is incomplete or corrupt.
     pub fn finish(self) -> Result<Description, ClientError> {
         let Download { response, check } = self;
         let checked = check.finish();

@@ -1,4 +1,4 @@
-//! Pictures that the cluster keeps: sends them to the nodes, and gets them.
+//! Blob upload and download.
 
 use std::time::Duration;
 
@@ -15,17 +15,17 @@ use super::error::{AttemptError, ClientError};
 use super::http;
 use super::signer::{Signer, fresh_id};
 
-/// How long a node may take to answer, without the time for the file itself.
+/// Response timeout, excluding the transfer time of the blob.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
-/// The slowest upload that is waited for, in bytes a second.
+/// Assumed minimum upload rate, used to scale the timeout.
 const SLOWEST_UPLOAD: u64 = 32 << 10;
 
 impl Cluster {
-    /// Has the cluster keep a file, which must be locked twice by now. Asks one node after the other until one has done it.
+    /// Uploads a blob, which must already be sealed with both layers. Tries each node until one succeeds.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::StorageFull`] if the disks of the nodes are full.
+    /// Fails with [`ProblemCode::StorageFull`] if the nodes' disks are full.
     pub async fn keep(&self, signer: &Signer, file: Bytes) -> Result<KeptFile, ClientError> {
         let (hash, id) = (BodyHash::of(&file), fresh_id());
         let limit = ANSWER_LIMIT + Duration::from_secs(file.len() as u64 / SLOWEST_UPLOAD);
@@ -39,10 +39,10 @@ impl Cluster {
         self.at_any(put).await
     }
 
-    /// Gets the kept picture of an offer, from byte `from` on. Asks one node after the other until one has it.
+    /// Downloads the blob of an offer, starting at a byte offset. Tries each node until one has it.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::NotFound`] if no node has it.
+    /// Fails with [`ProblemCode::NotFound`] if no node has the blob.
     pub async fn kept(&self, signer: &Signer, letter: u64, from: u64) -> Result<Response, ClientError> {
         let path = format!("{}?letter={letter}&from={from}", route::KEPT);
         let get = async |base: &str| {
@@ -55,7 +55,8 @@ impl Cluster {
         self.at_any(get).await
     }
 
-    /// Calls one node after the other, from a random one on, until one does not fail. Returns the refusal that says most.
+    /// Tries each node in turn, starting from a random one, until a call succeeds. Otherwise returns the most
+    /// informative error.
     async fn at_any<T>(&self, call: impl AsyncFn(&str) -> Result<T, AttemptError>) -> Result<T, ClientError> {
         let nodes = &self.shared.nodes;
         let first = rand::random_range(..nodes.len());

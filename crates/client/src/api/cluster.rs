@@ -1,4 +1,4 @@
-//! The state that all calls of a client share: connections, what was learned about each node, and where the leader is.
+//! The cluster client and the state shared by its requests: the connection pool, per-node state and the leader hint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,36 +17,37 @@ use super::latency::MovingPercentile;
 use super::node_state::KnownNode;
 use super::settings::{ClientSettings, NodeAddress};
 
-/// A client of one cluster. Clones share connections, announcers and what was learned about the nodes.
+/// A client for one cluster. Clones share the connection pool, announcers and per-node state.
 #[derive(Clone)]
 pub struct Cluster {
     pub(crate) shared: Arc<Shared>,
-    /// The inbox of each node's announcer. The announcers end when the last clone is dropped.
+    /// The queue of each node's announcer. The announcers exit when the last clone is dropped.
     pub(crate) announcers: Arc<[mpsc::Sender<Waiting>]>,
 }
 
-/// What all clones of a [`Cluster`] share.
+/// State shared by all clones of a [`Cluster`].
 pub(crate) struct Shared {
     pub settings: Arc<ClientSettings>,
     pub connections: reqwest::Client,
     pub nodes: Vec<Arc<KnownNode>>,
     pub uploads: Semaphore,
-    /// How long recent attempts of image jobs took.
+    /// Latencies of recent image job attempts.
     pub attempts: Mutex<MovingPercentile>,
     pub generator: Mutex<StdRng>,
-    /// The addresses of nodes that have moved or are not configured, as other nodes named them.
+    /// URLs reported by peers for nodes that have moved or are not configured.
     pub moved: Mutex<BTreeMap<NodeId, String>>,
-    /// The URL at which the leader answered last.
+    /// The URL of the last known leader.
     pub leader: Mutex<Option<String>>,
-    /// Whether the caller has been told that a request has to wait.
+    /// Whether `on_wait` has been called.
     has_reported_wait: AtomicBool,
 }
 
 impl Cluster {
-    /// Starts one announcer per node on the present tokio runtime. Nothing is sent yet.
+    /// Creates a client and spawns one announcer per node on the current tokio runtime. Does not connect yet.
     ///
     /// # Errors
-    /// There is no node, an address is invalid, a node has TLS but no certificate authority is known, or there is no tokio runtime.
+    /// Fails if there are no nodes, an address is invalid, a node uses TLS but no CA is configured, or there is no
+    /// tokio runtime.
     pub fn new(settings: ClientSettings) -> Result<Cluster, ClientError> {
         if settings.nodes.is_empty() {
             return Err(ClientError::NoNodes);
@@ -85,14 +86,14 @@ impl Cluster {
 }
 
 impl Shared {
-    /// Tells the caller why a request has to wait for the cluster, but only once per client.
+    /// Reports why a request is waiting for the cluster, at most once per client.
     pub fn tell_once(&self, why: &AttemptError) {
         if !self.has_reported_wait.swap(true, Ordering::Relaxed) {
             (self.settings.on_wait)(&why.to_string());
         }
     }
 
-    /// A random number in [0, 1).
+    /// Returns a random number in `[0, 1)`.
     pub fn random(&self) -> f64 {
         self.generator.lock().random()
     }

@@ -1,4 +1,4 @@
-//! The errors of a client: [`AttemptError`] for one exchange with a node, [`ClientError`] for a whole call.
+//! Client errors: [`AttemptError`] for a single attempt at one node, and [`ClientError`] for a whole call.
 
 use std::error::Error;
 use std::time::Duration;
@@ -9,37 +9,37 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::units::format::size;
 use thiserror::Error;
 
-/// Why one exchange with a node failed.
+/// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
 pub enum AttemptError {
-    /// No node that takes jobs answered the announcement.
+    /// No node that accepts jobs responded to the announcement.
     #[error("no node takes jobs at present: `client status` shows all nodes")]
     NoNode,
-    /// The node refused, with its reason.
+    /// The node rejected the request.
     #[error("{0}")]
     Refused(Box<Problem>),
-    /// No answer came in time.
+    /// The request timed out.
     #[error("no answer within {} ms", .0.as_millis())]
     Timeout(Duration),
-    /// The connection could not be made.
+    /// The connection could not be established.
     #[error("connection failed: {0}")]
     Connection(String),
     /// The node's certificate is not trusted, or is not valid for the address.
     #[error("{0}")]
     Certificate(String),
-    /// The connection broke off: the request may have arrived.
+    /// The connection was lost, possibly after the request arrived.
     #[error("connection broke off: {0}")]
     Broken(String),
-    /// An HTTP error status without a reason. The server is no cloud node, or a proxy in between has answered.
+    /// An HTTP error without problem details, from a proxy or a server that is not a cloud node.
     #[error("HTTP status {0} without a reason: is that address a cloud node?")]
     Status(u16),
-    /// The answer does not have the form that this route returns.
+    /// The response does not have the format expected for the route.
     #[error("unexpected answer: {0}")]
     BadAnswer(String),
-    /// The answer is larger than the client accepts.
+    /// The response exceeds the client's size limit.
     #[error("the answer takes {}, the limit is {}", size(*.have), size(*.limit))]
     AnswerTooLarge {
-        /// The size of the answer as far as it is known, in bytes.
+        /// The response size in bytes, as far as it is known.
         have: u64,
         /// The limit in bytes.
         limit: u64,
@@ -47,7 +47,7 @@ pub enum AttemptError {
 }
 
 impl AttemptError {
-    /// The failure in one word, for counters: `busy`, `timeout`, `connection`, `not_active`, `no_node`, ...
+    /// Returns a short label for metrics, such as `busy`, `timeout`, `connection`, `not_active` or `no_node`.
     pub fn code(&self) -> String {
         match self {
             AttemptError::NoNode => "no_node".into(),
@@ -60,7 +60,7 @@ impl AttemptError {
         }
     }
 
-    /// Whether the same request may succeed at another node or at another time.
+    /// Returns whether the same request may succeed on another node or at a later time.
     pub fn is_worth_a_retry(&self) -> bool {
         match self {
             AttemptError::Refused(problem) => problem.code.is_worth_a_retry(),
@@ -70,7 +70,7 @@ impl AttemptError {
         }
     }
 
-    /// Whether the node may have carried out the request in spite of this error.
+    /// Returns whether the node may have applied the request despite this error.
     pub(crate) fn leaves_open(&self) -> bool {
         match self {
             AttemptError::Refused(problem) => {
@@ -81,17 +81,17 @@ impl AttemptError {
         }
     }
 
-    /// The code of the node's refusal; none for any other error.
+    /// Returns the problem code if the node rejected the request.
     pub(crate) fn refusal(&self) -> Option<ProblemCode> {
         if let AttemptError::Refused(problem) = self { Some(problem.code) } else { None }
     }
 
-    /// Whether the error gives a reason, and not only says that the node does not answer.
+    /// Returns whether the error identifies a specific cause, as opposed to a lack of response.
     pub(crate) fn says_why(&self) -> bool {
         matches!(self, AttemptError::Refused(_) | AttemptError::Certificate(_))
     }
 
-    /// How long the node asked the client to wait before the next attempt.
+    /// Returns the retry delay that the node requested.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             AttemptError::Refused(problem) => problem.retry_after_ms.map(Duration::from_millis),
@@ -99,7 +99,7 @@ impl AttemptError {
         }
     }
 
-    /// Whether the next attempt should prefer another node, because this one does not serve at present.
+    /// Returns whether the node is currently not serving, so that the next attempt should prefer another one.
     pub(crate) fn speaks_against_the_node(&self) -> bool {
         match self {
             AttemptError::Refused(problem) => !matches!(problem.code, ProblemCode::Busy),
@@ -124,7 +124,7 @@ impl AttemptError {
     }
 }
 
-/// The innermost reason: "Connection refused (os error 111)" rather than "error sending request".
+/// Returns the innermost error message, e.g. "Connection refused (os error 111)" instead of "error sending request".
 fn root_cause(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
@@ -133,7 +133,7 @@ fn root_cause(error: &dyn Error) -> String {
     cause.to_string()
 }
 
-/// Why a call to the cluster failed. Image jobs have an error of their own, [`RequestFailed`](crate::client::RequestFailed).
+/// The failure of a call to the cluster. Image jobs use [`RequestFailed`](crate::RequestFailed) instead.
 #[derive(Clone, Debug, Error)]
 pub enum ClientError {
     #[error("no node is named: use --nodes 127.0.0.1:8001,127.0.0.1:8002, CLOUD_NODES or config/cluster.toml")]
@@ -146,7 +146,7 @@ pub enum ClientError {
         "{address} is served with TLS: name the cluster's ca.pem with --ca, CLOUD_CA or secrets in the configuration"
     )]
     NoAuthority { address: String },
-    /// `Cluster::new` was called outside a tokio runtime, where its announcers could not run.
+    /// `Cluster::new` was called outside a tokio runtime, which its announcers need.
     #[error("the client must be made inside a tokio runtime")]
     NoRuntime,
     #[error("cannot set up the HTTP client: {0}")]
@@ -164,7 +164,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// The failure in one word, for counters, as [`AttemptError::code`].
+    /// Returns a short label for metrics. See [`AttemptError::code`].
     pub fn code(&self) -> String {
         match self {
             ClientError::Exchange { source, .. } => source.code(),
@@ -173,7 +173,7 @@ impl ClientError {
         }
     }
 
-    /// The code of a node's refusal; none for any other error.
+    /// Returns the problem code if a node rejected the request.
     pub fn refusal(&self) -> Option<ProblemCode> {
         match self {
             ClientError::Exchange { source, .. } => source.refusal(),
@@ -181,8 +181,9 @@ impl ClientError {
         }
     }
 
-    /// Turns an error that is worth a retry into [`ProblemCode::OutcomeUnknown`]. Call this if an earlier attempt of the request may have
-    /// been carried out: the error speaks only for the last attempt. `same` names the id with which to repeat the request.
+    /// Converts a retryable error into [`ProblemCode::OutcomeUnknown`]. Use this when an earlier attempt may have been
+    /// applied, since the error describes only the last attempt. `retry_ids` describes the request IDs to reuse when
+    /// retrying.
     pub(crate) fn after_an_open_attempt(self, same: &str) -> Self {
         let (address, said) = match self {
             ClientError::Exchange { address, source }
@@ -198,7 +199,7 @@ impl ClientError {
         ClientError::Exchange { address, source }
     }
 
-    /// The text of a node's refusal, without the node's address; for any other error, the whole error.
+    /// Returns the node's error message without its address, or the full message for any other error.
     pub fn reason(&self) -> String {
         match self {
             ClientError::Exchange { source: AttemptError::Refused(problem), .. } => problem.detail.clone(),

@@ -1,4 +1,4 @@
-//! Requests and answers over keep-alive HTTP connections. The size of every body is limited.
+//! HTTP helpers that use keep-alive connections and limit the size of every response body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use serde::de::DeserializeOwned;
 use super::error::{AttemptError, ClientError};
 use super::settings::ClientSettings;
 
-/// The largest JSON answer, in bytes.
+/// Maximum size of a JSON response.
 const JSON_LIMIT: u64 = 8 * 1024 * 1024;
-/// The largest refusal, in bytes.
+/// Maximum size of an error response.
 const PROBLEM_LIMIT: u64 = 64 * 1024;
 
-/// Creates the connection pool of all requests. The pool closes an idle connection after 30 s, because a node would close it after 75 s. It
-/// also limits their number.
+/// Builds the shared HTTP client. It bounds the number of idle connections and closes them after 30 s, before the
+/// node's 75 s idle timeout.
 pub(crate) fn connections(settings: &ClientSettings) -> Result<Client, ClientError> {
     let setup = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
     Client::builder()
@@ -38,7 +38,7 @@ pub(crate) fn connections(settings: &ClientSettings) -> Result<Client, ClientErr
         .map_err(|error| setup(&error))
 }
 
-/// TLS that trusts these certificate authorities and no others.
+/// Builds a TLS configuration that trusts only the given CAs.
 fn tls(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
@@ -48,8 +48,8 @@ fn tls(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, rustls::
     Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Sends a request, and returns the response if its status is a success. If the caller drops this future, as a timeout does, the connection
-/// is closed.
+/// Sends a request and returns the response if it has a success status. Dropping the future, e.g. on timeout, closes
+/// the connection.
 pub(crate) async fn send(request: RequestBuilder) -> Result<Response, AttemptError> {
     let response = request.send().await.map_err(|error| AttemptError::from_transport(&error))?;
     let status = response.status();
@@ -63,7 +63,7 @@ pub(crate) async fn send(request: RequestBuilder) -> Result<Response, AttemptErr
     }
 }
 
-/// Sends a request, and reads the answer as JSON.
+/// Sends a request and decodes the JSON response.
 pub(crate) async fn send_for_json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, AttemptError> {
     json(send(request).await?).await
 }
@@ -72,13 +72,13 @@ pub(super) fn to_json(body: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, Clien
     serde_json::to_vec(body).map_err(|error| ClientError::Setup(error.to_string()))
 }
 
-/// Reads an answer as JSON.
+/// Decodes a JSON response.
 pub(crate) async fn json<T: DeserializeOwned>(answer: Response) -> Result<T, AttemptError> {
     let body = read_body(answer, JSON_LIMIT).await?;
     serde_json::from_slice(&body).map_err(|error| AttemptError::BadAnswer(error.to_string()))
 }
 
-/// Reads a body into one buffer of its announced size.
+/// Reads a body of at most `limit` bytes into a buffer preallocated from `Content-Length`.
 pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Bytes, AttemptError> {
     let announced = response.content_length();
     let refuse_over_limit =

@@ -1,4 +1,4 @@
-//! Writes and reads letters: requests for views, and offers of pictures.
+//! Inbox API: view requests and image offers.
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::{LETTERS_LIMIT, Letter, LetterAnswer, LetterRequest, Letters, route};
@@ -9,11 +9,11 @@ use super::error::ClientError;
 use super::signer::{Signer, fresh_id};
 
 impl Cluster {
-    /// Writes a letter or answers one.
+    /// Creates an inbox item or responds to one.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Conflict`](crate::protocol::problem::ProblemCode::Conflict) if the letter already has a different
-    /// answer.
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) if the item
+    /// already has a different response.
     pub async fn write_letter(
         &self,
         signer: &Signer,
@@ -23,10 +23,7 @@ impl Cluster {
         self.post_signed(signer, id, route::LETTERS, request).await
     }
 
-    /// The letters that the signer has written and received, the oldest first.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the signer's sent and received inbox items, oldest first.
     pub async fn letters(&self, signer: &Signer) -> Result<Vec<Letter>, ClientError> {
         let mut letters: Vec<Letter> = Vec::new();
         loop {
@@ -39,10 +36,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the signer's letter with this number, if there is one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the signer's inbox item with the given number, if any.
     pub async fn letter(&self, signer: &Signer, number: u64) -> Result<Option<Letter>, ClientError> {
         let page = self.letters_after(signer, number.saturating_sub(1), 1).await?;
         Ok(page.letters.into_iter().next().filter(|letter| letter.number == number))

@@ -1,4 +1,4 @@
-//! Calls to the key-value store.
+//! Key-value store API.
 
 use std::time::Duration;
 
@@ -25,38 +25,38 @@ use super::leader::{ATTEMPT, PATIENCE, Unanswered};
 use super::leader_search::Patience;
 use super::nodes::NodeReport;
 
-/// Whether a read must return the latest value.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// The answer contains every write that was acknowledged before the read, as if there were a single store.
+    /// The read reflects every write acknowledged before it started.
     #[default]
     Linearizable,
-    /// The answer is what the asked node has applied, which may lag behind.
+    /// The read returns the contacted node's local state, which may lag behind.
     Stale,
 }
 
-/// A value and its revisions.
+/// A value with its revision metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     pub bytes: Bytes,
-    /// The commit index of the answer: how many entries of the log it takes into account.
+    /// The number of log entries that the response reflects.
     pub commit: u64,
     /// The ledger's revision at that index.
     pub revision: u64,
-    /// The revision in which the key was created.
+    /// The revision at which the key was created.
     pub create_revision: u64,
     /// The revision of the key's last change.
     pub mod_revision: u64,
-    /// How often the key has been written since it was created, counting that write.
+    /// The number of writes to the key, including the one that created it.
     pub version: u64,
-    /// When the key expires, if it does.
+    /// The key's expiry time, if any.
     pub expires: Option<Stamp>,
 }
 
-/// The value of a key or none, and the state of the log that this answer is based on.
+/// The result of a key lookup, with the log position at which it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LookedUp {
-    /// The commit index of the answer, as in [`Value::commit`].
+    /// The commit index of the response. See [`Value::commit`].
     pub commit: u64,
     /// The ledger's revision at that index.
     pub revision: u64,
@@ -65,22 +65,22 @@ pub struct LookedUp {
 }
 
 impl Cluster {
-    /// Does all operations of a batch, or none. Every attempt has the same id, so the batch is done only once.
+    /// Applies a batch atomically. Retries reuse the request ID, so the batch is applied at most once.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Conflict`] if an operation was refused; [`ProblemCode::OutcomeUnknown`] if no attempt succeeded, and
-    /// one may have been carried out all the same.
+    /// Fails with [`ProblemCode::Conflict`] if an operation is rejected, or with [`ProblemCode::OutcomeUnknown`] if no
+    /// attempt succeeded but one may have been applied.
     pub async fn write(&self, id: RequestId, batch: &Batch) -> Result<Written, ClientError> {
         let outcome = self.post_to_leader(route::KV, Some(id), http::to_json(batch)?).await;
         outcome.map_err(|unanswered| unanswered.of_writes(&format!("--request-id {id}")))
     }
 
-    /// Sends several reads and writes in one message, for programs that have many at a time. Each is done for itself, and all are answered
-    /// when the slowest is done.
+    /// Sends several independent reads and writes in one request. The responses are returned together when the slowest
+    /// has completed.
     ///
     /// # Errors
-    /// [`ClientError`] if nothing was answered. Otherwise refusals are among the answers: those that are
-    /// [worth a retry](ProblemCode::is_worth_a_retry) can be sent again with the same ids.
+    /// Returns [`ClientError`] only if the request as a whole fails. Individual errors appear in the responses, and
+    /// [retryable](ProblemCode::is_worth_a_retry) ones can be resent with the same IDs.
     pub async fn bulk(&self, requests: Vec<BulkRequest>) -> Result<Vec<BulkAnswer>, ClientError> {
         let has_writes = requests.iter().any(|request| matches!(request, BulkRequest::Write { .. }));
         let outcome = self.post_to_leader(route::BULK, None, http::to_json(&Bulk { requests })?).await;
@@ -90,7 +90,7 @@ impl Cluster {
         })
     }
 
-    /// Posts requests, and reads the answer.
+    /// Posts a JSON body to the leader and decodes the response.
     async fn post_to_leader<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -105,24 +105,19 @@ impl Cluster {
                 None => request,
             }
         };
-        // A large body gets 1 ms more per KiB: it takes longer to send, and each further attempt would write it to the log again.
+        // Allow 1 ms extra per KiB. A large body takes longer to send, and every retry would write it to the log again.
         let for_bytes = Duration::from_millis(body.len() as u64 >> 10);
         let patience = Patience { first: PATIENCE.first + for_bytes, later: PATIENCE.later + for_bytes };
         self.at_leader_within(patience, build, http::json).await
     }
 
-    /// Returns the value of a key, if the key exists.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the value of a key, or `None` if it does not exist.
     pub async fn get_key(&self, key: &str, consistency: Consistency) -> Result<Option<Value>, ClientError> {
         Ok(self.look_up(key, consistency).await?.value)
     }
 
-    /// Like [`get_key`](Self::get_key), but also returns the commit index and revision of the answer, even if there is no such key.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Like [`get_key`](Self::get_key), but also returns the commit index and revision of the read, even if the key
+    /// does not exist.
     pub async fn look_up(&self, key: &str, consistency: Consistency) -> Result<LookedUp, ClientError> {
         let Some(path) = route::of_key(key) else { return self.look_up_in_list(key, consistency).await };
         let path = format!("{path}{}", stale_query(consistency, '?'));
@@ -139,7 +134,8 @@ impl Cluster {
         }
     }
 
-    /// Looks up a key that no URL path can name ([`route::of_key`]). In the list of keys that begin with it, the key itself comes first.
+    /// Looks up a key that cannot be expressed as a URL path ([`route::of_key`]) with a prefix scan, in which the key
+    /// itself sorts first.
     async fn look_up_in_list(&self, key: &str, consistency: Consistency) -> Result<LookedUp, ClientError> {
         let Listed { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
         let value = match items.into_iter().find(|item| item.key == key) {
@@ -157,10 +153,7 @@ impl Cluster {
         Ok(LookedUp { commit, revision, value })
     }
 
-    /// Lists up to `limit` keys that begin with `prefix`, in order. With `after`, the list starts behind that key.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists up to `limit` keys that start with `prefix`, in order, optionally resuming after the key `after`.
     pub async fn list_keys(
         &self,
         prefix: &str,
@@ -176,17 +169,18 @@ impl Cluster {
         self.at_leader(build, http::json).await
     }
 
-    /// Returns the address of each node and a hash of the state that it has applied. Asks the same nodes as [`status`](Self::status).
+    /// Returns each node's address and the hash of its applied state. Queries the same nodes as
+    /// [`status`](Self::status).
     pub async fn state_hashes(&self) -> Vec<(String, Result<StateHash, String>)> {
         let reports = self.status().await;
         let hashes = join_all(reports.iter().map(|report| self.state_hash(report))).await;
         reports.into_iter().map(|report| report.address).zip(hashes).collect()
     }
 
-    /// Returns a hash of the state that a node has applied. Does not ask a node that has not answered the status query of this report.
+    /// Returns the hash of a node's applied state. The node is not queried if its status report is an error.
     ///
     /// # Errors
-    /// Why there is none, in one line.
+    /// Returns a one-line error message.
     pub async fn state_hash(&self, report: &NodeReport) -> Result<StateHash, String> {
         report.result.as_ref().map_err(String::clone)?;
         let request = self.unsigned(Method::GET, &format!("{}{}", report.address, route::HASH));
@@ -194,7 +188,8 @@ impl Cluster {
         answer.unwrap_or(Err(AttemptError::Timeout(ATTEMPT))).map_err(|error| error.to_string())
     }
 
-    /// Returns the address of each node and the last entries of its log, in words. Asks the same nodes as [`status`](Self::status).
+    /// Returns each node's address and a description of its most recent log entries. Queries the same nodes as
+    /// [`status`](Self::status).
     pub async fn log_ends(&self, last: usize, all: bool) -> Vec<(String, Result<LogEnd, String>)> {
         let reports = self.status().await;
         let ends = join_all(reports.iter().map(|report| self.log_end(report, last, all))).await;

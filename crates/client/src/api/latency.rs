@@ -1,11 +1,11 @@
-//! The moving 99th percentile of the time that past attempts took. It decides how long the next attempt may take.
+//! A sliding-window p99 of attempt latencies, used to set the timeout of the next attempt.
 
 use std::time::Duration;
 
-/// How many observations the window holds.
+/// Number of samples in the window.
 const WINDOW: usize = 512;
 
-/// The last observations, oldest overwritten first.
+/// A ring buffer of the most recent latency samples.
 #[derive(Debug, Default)]
 pub(crate) struct MovingPercentile {
     micros: Vec<u64>,
@@ -23,7 +23,7 @@ impl MovingPercentile {
         self.next = (self.next + 1) % WINDOW;
     }
 
-    /// The smallest observation that is at least as long as 99 % of them; none without observations.
+    /// Returns the nearest-rank 99th percentile, or `None` if there are no samples.
     pub fn p99(&self) -> Option<Duration> {
         let rank = (self.micros.len() * 99).div_ceil(100).checked_sub(1)?;
         let mut sorted = self.micros.clone();

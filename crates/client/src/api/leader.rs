@@ -1,4 +1,4 @@
-//! Sends requests to the leader. Finds the leader, follows when another node takes over, and repeats a request with the same id until the
+//! Routes requests to the leader: discovers it, follows leader changes, and retries with the same request ID until the
 //! deadline.
 
 use std::time::Duration;
@@ -14,29 +14,30 @@ use super::error::{AttemptError, ClientError};
 use super::http;
 use super::leader_search::{Asking, End, Patience};
 
-/// How long one attempt may take. A leader answers within a second, or says that it cannot.
+/// Timeout for one attempt. A leader returns a result or an error within a second.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
 
-/// The time limits of most requests. A node that is silent for half a second usually stays silent, and by then there is a new leader.
+/// Timeouts for most requests. A node that is unresponsive for half a second usually stays that way, and by then a new
+/// leader has been elected.
 pub(super) const PATIENCE: Patience = Patience { first: Duration::from_millis(500), later: ATTEMPT };
 
-/// The most that is added at random to a pause, so that clients do not all come back at once.
+/// Maximum random jitter added to a backoff, so that clients do not retry in lockstep.
 const JITTER: Duration = Duration::from_millis(20);
 
-/// The shortest and the longest pause if no node has asked for one. Between these limits, the pause is a tenth of the time since the
-/// request began. So a client asks often at first, and rarely after a long wait.
+/// Minimum and maximum backoff when the node does not specify a delay. Within these bounds, the backoff is a tenth of
+/// the time elapsed since the request started.
 const OWN_PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(500));
 
-/// The least time that must be left for another attempt after a pause. While there is no leader, a node holds a request for up to 200 ms.
-/// If the deadline cut the attempt off, nobody would know whether it was done.
+/// Minimum time that must remain after a backoff to make another attempt. A node without a leader holds a request for
+/// up to 200 ms, and an attempt cut short by the deadline would have an unknown outcome.
 const LEAST_TIME: Duration = Duration::from_millis(250);
 
-/// If a request waits longer than this, the caller is told why.
+/// How long a request waits before the reason is reported to the caller.
 const REPORT_AFTER: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Sends a request to the leader, or to any node while the leader is unknown: that node forwards the request. A node that reports no
-    /// quorum may be cut off from the majority, so the other nodes are asked before that is believed.
+    /// Sends a request to the leader or, if the leader is unknown, to any node, which forwards it. A node that reports
+    /// no quorum may be in a minority partition, so the other nodes are tried before that error is returned.
     pub(super) async fn at_leader<T>(
         &self,
         build: impl Fn(&str) -> RequestBuilder,
@@ -45,7 +46,7 @@ impl Cluster {
         self.at_leader_within(PATIENCE, build, read).await.map_err(|unanswered| unanswered.error)
     }
 
-    /// Like [`at_leader`](Self::at_leader), with other time limits for the attempts.
+    /// Like [`at_leader`](Self::at_leader), with custom per-attempt timeouts.
     pub(super) async fn at_leader_within<T>(
         &self,
         patience: Patience,
@@ -63,7 +64,7 @@ impl Cluster {
             let attempt = async {
                 let answer = http::send(build(&address)).await?;
                 let leader = answer.headers().get(job_route::LEADER).and_then(|leader| leader.to_str().ok());
-                // Remember only a leader that the settings name. Another address may be unreachable from here.
+                // Cache only a configured address, because others may be unreachable from this client.
                 let next = leader.filter(|leader| index_of(leader).is_some()).unwrap_or(&address).to_owned();
                 Ok((next, read(answer).await?))
             };
@@ -91,7 +92,7 @@ impl Cluster {
             }
             match (&step, &error) {
                 (Step::Follow(leader), _) => self.set_leader_hint(Some(leader.clone())),
-                // A final refusal is an answer. It does not mean that the leader has changed.
+                // A non-retryable error does not indicate a leader change.
                 (Step::Stop, AttemptError::Refused(_)) => {}
                 _ => self.forget_leader(&address),
             }
@@ -114,8 +115,8 @@ impl Cluster {
             let own_pause = (waited / 10).clamp(OWN_PAUSE.0, OWN_PAUSE.1);
             let (wait, least_time) = match step {
                 Step::Wait(asked_for) => (asked_for.unwrap_or(own_pause) + JITTER.mul_f64(shared.random()), LEAST_TIME),
-                // A node that has not noticed the loss of its leader still redirects to it. So only the first redirect is followed without
-                // a pause.
+                // A node that has not detected its leader's failure keeps redirecting to it, so only the first redirect
+                // is followed without backoff.
                 Step::Follow(_) => {
                     followed += 1;
                     (if followed == 1 { Duration::ZERO } else { own_pause }, Duration::ZERO)
@@ -134,7 +135,7 @@ impl Cluster {
         }
     }
 
-    /// The URL at which the last call was answered, or that of the leader.
+    /// Returns the URL of the last known leader, or of the node that served the last call.
     pub(crate) fn leader_hint(&self) -> Option<String> {
         self.shared.leader.lock().clone()
     }
@@ -143,36 +144,36 @@ impl Cluster {
         *self.shared.leader.lock() = leader;
     }
 
-    /// Forgets this leader, but not one that another request has found meanwhile.
+    /// Clears the hint unless another request has already replaced it.
     fn forget_leader(&self, address: &str) {
         let mut leader = self.shared.leader.lock();
         leader.take_if(|known| known == address);
     }
 }
 
-/// A request without a result.
+/// The final error of a request to the leader.
 pub(super) struct Unanswered {
     pub error: ClientError,
-    /// Whether an attempt may have been carried out all the same.
+    /// Whether an attempt may have been applied.
     pub left_open: bool,
 }
 
 impl Unanswered {
-    /// The error of a request with writes. `same` names the ids with which it can be repeated.
+    /// Converts to the error for a write. `retry_ids` describes the request IDs to reuse when retrying.
     pub fn of_writes(self, same: &str) -> ClientError {
         if self.left_open { self.error.after_an_open_attempt(same) } else { self.error }
     }
 }
 
-/// What to do after a failed exchange.
+/// The action to take after a failed attempt.
 enum Step {
-    /// Another node leads, at this address.
+    /// Follow a redirect to the leader at this address.
     Follow(String),
-    /// This node cannot answer; another one may.
+    /// This node cannot serve the request, but another one might.
     Elsewhere,
-    /// No node can answer now. Try again after a pause, whose length the node may have named.
+    /// No node can serve the request now. Retry after a delay, which the node may have specified.
     Wait(Option<Duration>),
-    /// The request itself is refused.
+    /// The error is not retryable.
     Stop,
 }
 
@@ -183,9 +184,9 @@ impl Step {
         };
         match (problem.code, &problem.leader) {
             (ProblemCode::NotLeader, Some(leader)) if leader != address => Step::Follow(leader.clone()),
-            // If the node names a pause, the cluster has not begun yet. Otherwise another node may reach a majority.
+            // A retry delay means that the cluster is still bootstrapping. Without one, another node may have a quorum.
             (ProblemCode::NoQuorum, _) if error.retry_after().is_none() => Step::Elsewhere,
-            // A node that stands by does not know the leader.
+            // A node in standby does not know the leader.
             (ProblemCode::NotActive, _) => Step::Elsewhere,
             (code, _) if code.is_worth_a_retry() => Step::Wait(error.retry_after()),
             _ => Step::Stop,
@@ -193,7 +194,7 @@ impl Step {
     }
 }
 
-/// `http` or `https`.
+/// Returns the URL's scheme: `http` or `https`.
 fn scheme(address: &str) -> &str {
     address.split_once("://").map_or("", |(scheme, _)| scheme)
 }

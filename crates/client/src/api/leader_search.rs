@@ -1,51 +1,50 @@
-//! Which node to ask next while the leader is unknown, and how long to wait for its answer: **pure**.
+//! Pure leader discovery: chooses the next node to try and the timeout for that attempt.
 //!
-//! A node that reports no quorum, or does not answer, is *ruled out* for this request. Nodes that are not ruled out are asked first.
+//! A node that reports no quorum or does not respond is *excluded* for this request. Other nodes are tried first.
 
 use std::time::Duration;
 
 use super::error::AttemptError;
 
-/// The time limits of single attempts.
+/// Per-attempt timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// The limit of the first attempts. It is short: a node that is silent for a moment usually stays silent for longer.
+    /// The initial timeout. It is short, because a node that is briefly unresponsive usually stays that way.
     pub first: Duration,
-    /// The limit after another node has named a silent node as leader, or after all nodes were silent.
+    /// The timeout after a redirect to an unresponsive node, or after all nodes have failed to respond.
     pub later: Duration,
 }
 
-/// Why no node is left to ask.
+/// The outcome when every node has been excluded.
 #[derive(Clone, Debug)]
 pub enum End {
-    /// The node with this index has given a reason. This tells more than the silence of other nodes.
+    /// The node at this index returned a specific error, which is more informative than a timeout.
     Refused(usize, AttemptError),
-    /// No node has answered.
+    /// No node responded.
     Silence,
 }
 
-/// What the nodes have answered to one request so far.
+/// The leader discovery state for one request.
 #[derive(Debug)]
 pub struct Asking {
     patience: Patience,
     is_patient: bool,
-    /// For each node, the error that rules it out, if one does.
+    /// For each node, the error that excluded it, if any.
     ruled_out: Vec<Option<AttemptError>>,
     next: usize,
 }
 
 impl Asking {
-    /// The start of a request: none of the `nodes` nodes has been asked.
     pub fn new(nodes: usize, patience: Patience) -> Self {
         Asking { patience, is_patient: false, ruled_out: vec![None; nodes], next: 0 }
     }
 
-    /// How long the next attempt may take.
+    /// Returns the timeout for the next attempt.
     pub fn attempt(&self) -> Duration {
         if self.is_patient { self.patience.later } else { self.patience.first }
     }
 
-    /// Returns the index of the node to ask next while no node is named as leader.
+    /// Returns the index of the next node to try while the leader is unknown.
     pub fn turn(&mut self) -> usize {
         let nodes = self.ruled_out.len();
         let in_turn = |step: usize| (self.next + step) % nodes;
@@ -54,21 +53,21 @@ impl Asking {
         index
     }
 
-    /// Call this when another node names `leader` as the leader. If `leader` has refused this request already, returns its refusal, because
-    /// the other node's information is older. If `leader` was silent, further attempts may take longer.
+    /// Handles a redirect to `leader`. If that node has already rejected the request, the redirect is stale and its
+    /// error is returned. If it was unresponsive, switches to the extended timeout.
     pub fn follow(&mut self, leader: usize) -> Option<AttemptError> {
         let earlier = self.ruled_out[leader].clone()?;
         self.is_patient |= earlier.refusal().is_none();
         earlier.refusal().is_some().then_some(earlier)
     }
 
-    /// Records the result of an attempt: the error that rules the node out, or none.
+    /// Records the result of an attempt. An error excludes the node.
     pub fn heard(&mut self, node: usize, error: Option<AttemptError>) {
         self.ruled_out[node] = error;
     }
 
-    /// Returns why the request has failed, once all nodes are ruled out. If none has given a reason and some were only too slow for the
-    /// first limit, all are asked again with the later limit.
+    /// Returns the failure once all nodes are excluded. If none returned a specific error and some merely exceeded the
+    /// initial timeout, starts another round with the extended timeout instead.
     pub fn end(&mut self) -> Option<End> {
         if self.ruled_out.iter().any(Option::is_none) {
             return None;
@@ -111,7 +110,7 @@ mod tests {
     fn silent_nodes_are_asked_last() {
         let mut asking = three();
         assert_eq!(asking.turn(), 0);
-        // Node 0 named node 1, which is silent.
+        // Node 0 redirected to node 1, which timed out.
         asking.heard(1, silent());
         assert_eq!([asking.turn(), asking.turn()], [2, 0]);
         asking.heard(0, silent());
@@ -136,7 +135,7 @@ mod tests {
         assert_eq!(asking.attempt(), FIRST);
     }
 
-    /// A slow network may need more time than the first attempts get.
+    /// A slow network may need more than the initial timeout.
     #[test]
     fn a_request_fails_only_after_all_nodes_had_the_later_limit() {
         let mut asking = three();

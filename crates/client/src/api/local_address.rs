@@ -1,4 +1,4 @@
-//! Finds the addresses under which the nodes see this machine.
+//! Finds the local IP addresses from which this machine reaches the nodes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
@@ -7,7 +7,8 @@ use reqwest::Url;
 use super::cluster::Cluster;
 
 impl Cluster {
-    /// Returns the addresses of this machine from which its calls to the nodes come. Loopback addresses are left out if there are others.
+    /// Returns the source addresses that this machine uses to reach the nodes. Loopback addresses are omitted if there
+    /// are any others.
     pub async fn addresses_here(&self) -> Vec<IpAddr> {
         let mut found = Vec::new();
         for node in &self.shared.nodes {
@@ -26,7 +27,7 @@ async fn address_towards(url: &str) -> Option<IpAddr> {
     let node = tokio::net::lookup_host((host, url.port_or_known_default()?)).await.ok()?.next()?;
     let any: IpAddr = if node.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    // On a UDP socket `connect` sends nothing: the system only chooses the route, and with it the local address.
+    // Connecting a UDP socket sends no packets. It only selects a route and therefore a local address.
     socket.connect(node).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }

@@ -1,4 +1,4 @@
-//! Reads and changes the members of the cluster.
+//! Cluster membership API.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use super::error::{AttemptError, ClientError};
 use super::http;
 use super::leader_search::Patience;
 
-/// How long a change may take, in addition to the time in which a new member catches up.
+/// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const CHANGE_SLACK: Duration = Duration::from_secs(20);
 
 impl Cluster {
-    /// Returns the members as the leader knows them. Without a leader, takes the answer of the node that knows the latest membership.
+    /// Returns the leader's view of the membership or, if there is no leader, the most recent view of any node.
     ///
     /// # Errors
-    /// No node answers.
+    /// Fails if no node responds.
     pub async fn members(&self) -> Result<Members, ClientError> {
         let answering = self.status().await.into_iter().filter(|report| report.result.is_ok());
         let ask = async |address: String| self.get::<Members>(&address, route::MEMBERS).await.ok();
@@ -27,11 +27,11 @@ impl Cluster {
         latest.ok_or_else(|| self.nobody_answers())
     }
 
-    /// Changes the members, and waits until that is done. The answer to a successful attempt may get lost, and the retry is then refused.
-    /// So after a refusal this checks whether the members are already as requested.
+    /// Changes the membership and waits for completion. If the response to a successful attempt is lost, the retry is
+    /// rejected, so after a rejection this checks whether the change has already taken effect.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Conflict`] if the change may not be made now.
+    /// Fails with [`ProblemCode::Conflict`] if the change is not currently allowed.
     pub async fn change_members(&self, change: &ChangeRequest) -> Result<Changed, ClientError> {
         let before = self.members().await?;
         let body = http::to_json(change)?;

@@ -1,9 +1,9 @@
-//! Single calls to the cluster: node addresses, credentials, finding the leader, and errors.
+//! The low-level cluster API: node addresses, credentials, leader discovery and errors.
 //!
-//! [`Cluster`] (`cluster.rs`) holds what all calls share. `nodes.rs` has the calls that each node answers for itself. `leader.rs` finds the
-//! leader and sends it a request, for `store.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and `sharing.rs`. `asking.rs` is the **pure**
-//! part of `leader.rs`. `announcer.rs` announces image jobs to one node. `living.rs` checks whether a cluster that is believed lost still
-//! runs.
+//! [`Cluster`] (`cluster.rs`) holds the state shared by all calls. `nodes.rs` has the calls that target a specific
+//! node. `leader.rs` routes requests to the leader for `kv.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and
+//! `sharing.rs`, using the pure discovery logic in `leader_search.rs`. `announcer.rs` announces image jobs to one node.
+//! `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
 
 pub(crate) mod announcer;
 mod backup;

@@ -1,4 +1,4 @@
-//! What a client has learned about one node. All its requests share this.
+//! Per-node state shared by all of a client's requests.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -10,20 +10,20 @@ use parking_lot::Mutex;
 
 use super::error::AttemptError;
 
-/// How long a placed job may take to show up in the node's load.
+/// Maximum time for a placed job to appear in the node's reported load.
 const LOAD_DELAY: Duration = Duration::from_millis(50);
-/// How long placements are remembered: longer than any announcement may hang.
+/// How long placements are retained. Longer than any announcement can hang.
 const PLACED_SPAN: Duration = Duration::from_secs(2);
-/// The most placements that are remembered per node.
+/// Maximum number of placements retained per node.
 const PLACED_LIMIT: usize = 4096;
 
-/// How a node answers announcements.
+/// A node's responsiveness to announcements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Health {
-    /// Within the announce timeout.
+    /// The node responds within the announce timeout.
     Answers = 0,
-    /// The present announcement takes longer than the announce timeout.
+    /// The current announcement has exceeded the announce timeout.
     Late = 1,
     /// The last announcement hung or its connection failed.
     Silent = 2,
@@ -33,9 +33,9 @@ pub(crate) struct KnownNode {
     pub url: String,
     id: AtomicU64,
     health: AtomicU8,
-    /// Why the node did not answer the last query; none if it did.
+    /// The error from the last query, or `None` if it succeeded.
     pub failure: Mutex<Option<AttemptError>>,
-    /// When this client recently placed jobs on the node, oldest first.
+    /// Times of this client's recent job placements on the node, oldest first.
     placed: Mutex<VecDeque<Moment>>,
 }
 
@@ -51,7 +51,7 @@ impl KnownNode {
         }
     }
 
-    /// The node's id, configured or learned from its answers.
+    /// Returns the node's ID, either configured or taken from its responses.
     pub fn id(&self) -> Option<NodeId> {
         match self.id.load(Ordering::Relaxed) {
             0 => None,
@@ -75,7 +75,7 @@ impl KnownNode {
         self.health.store(health as u8, Ordering::Relaxed);
     }
 
-    /// Records that this client placed a job on the node at `moment`.
+    /// Records that this client placed a job on the node.
     pub fn place(&self, moment: Moment) {
         let mut placed = self.placed.lock();
         while placed.len() >= PLACED_LIMIT || placed.front().is_some_and(|&first| moment.since(first) > PLACED_SPAN) {
@@ -84,8 +84,8 @@ impl KnownNode {
         placed.push_back(moment);
     }
 
-    /// The node was asked for its load at `asked`. Counts this client's jobs that the answer may leave out: those placed since then, and
-    /// those that were still on their way to the node.
+    /// Counts this client's jobs that may be missing from a load report requested at `queried_at`: those placed since
+    /// then and those that were still in transit.
     pub fn uncovered(&self, asked: Moment) -> u64 {
         let placed = self.placed.lock();
         let since = asked - LOAD_DELAY;

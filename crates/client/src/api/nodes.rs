@@ -1,4 +1,4 @@
-//! Calls that each node answers for itself: status, events, and commands that simulate failures of the node or its links.
+//! Calls that target individual nodes: status, events, and fault injection for nodes and network links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,22 +27,22 @@ use super::http;
 use super::node_state::KnownNode;
 use super::settings::{ClientSettings, NodeAddress};
 
-/// The answer of one address to a status query.
+/// The result of a status query to one address.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
     /// The node's URL.
     pub address: String,
-    /// The node's id, if it is configured or has been learned.
+    /// The node's ID, if configured or discovered.
     pub node: Option<NodeId>,
-    /// The node's status, or one line that says why there is none.
+    /// The node's status, or a one-line error message.
     pub result: Result<NodeStatus, String>,
 }
 
-/// The node that a simulated failure hits.
+/// The target of a simulated failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailTarget {
     Node(NodeId),
-    /// The node that is the confirmed coordinator when the command is sent.
+    /// The confirmed coordinator at the time the command is sent.
     Coordinator,
 }
 
@@ -66,8 +66,8 @@ impl fmt::Display for FailTarget {
     }
 }
 
-/// Returns the coordinator of the highest term that any node names. Returns none if this coordinator itself reports that it has lost its
-/// majority: nodes that still hear it cannot know that.
+/// Returns the coordinator with the highest term reported by any node. Returns `None` if that coordinator itself
+/// reports that it has lost its quorum, which its remaining followers cannot detect.
 pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<Leadership> {
     let named = statuses.iter().filter_map(|status| status.coordinator).max()?;
     let denies = |status: &&NodeStatus| status.node == named.node && status.without_quorum_ms.is_some();
@@ -75,11 +75,13 @@ pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<Leadership> {
 }
 
 impl Cluster {
-    /// Asks the nodes of the settings concurrently for their status, then further nodes that these name. The reports are in this order.
+    /// Queries the status of the configured nodes concurrently, and then of any further peers they report. The reports
+    /// are returned in that order.
     pub async fn status(&self) -> Vec<NodeReport> {
         let mut reports = self.status_of_configured().await;
         let mut others = BTreeMap::new();
-        // A node that does not answer at its configured address is asked again at the address that the others name: it may have moved.
+        // A node that does not respond at its configured address may have moved, so retry at the address that its peers
+        // report.
         let answered: BTreeSet<NodeId> =
             reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
         for report in &reports {
@@ -92,7 +94,7 @@ impl Cluster {
                 }
             }
         }
-        // Other nodes may know which node an unresponsive address belongs to.
+        // Peers may know the node ID of an unresponsive address.
         for report in reports.iter_mut().filter(|report| report.node.is_none()) {
             report.node = others.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
             let known = self.shared.nodes.iter().find(|known| known.url == report.address);
@@ -107,8 +109,8 @@ impl Cluster {
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
         let others = others.into_iter().filter(|(_, address)| !tried.contains(address));
         let found = join_all(others.map(ask)).await;
-        // If a node does not answer at its configured address, only the report for the address that the others name is kept, even if the
-        // node is silent there too.
+        // If a node is unresponsive at its configured address, keep only the report for its peer-reported address, even
+        // if that query failed too.
         let is_elsewhere = |report: &NodeReport| {
             report.result.is_err() && report.node.is_some() && found.iter().any(|other| other.node == report.node)
         };
@@ -133,10 +135,10 @@ impl Cluster {
         join_all(self.shared.nodes.iter().map(|node| ask(node))).await
     }
 
-    /// Returns as soon as any node has answered, even with a refusal.
+    /// Returns as soon as any node responds, even with an error.
     ///
     /// # Errors
-    /// [`ClientError::NobodyAnswers`] if none does.
+    /// Returns [`ClientError::NobodyAnswers`] if no node responds.
     pub async fn anyone_answers(&self) -> Result<(), ClientError> {
         let mut asking: FuturesUnordered<_> =
             self.shared.nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
@@ -148,18 +150,19 @@ impl Cluster {
         Err(self.nobody_answers())
     }
 
-    /// Asks a node's health check whether the node takes image jobs.
+    /// Checks whether a node is ready to accept image jobs.
     ///
     /// # Errors
-    /// No such node, no answer, or why it is not ready.
+    /// Fails if the node is unknown, unresponsive or not ready.
     pub async fn ready(&self, node: NodeId) -> Result<(), ClientError> {
         self.health(node, route::READYZ).await
     }
 
-    /// Asks whether a node also takes reads, writes and views. Nodes of the first releases answer only for image jobs.
+    /// Checks whether a node is also ready to serve reads, writes and views. Early releases report readiness only for
+    /// image jobs.
     ///
     /// # Errors
-    /// As [`ready`](Cluster::ready).
+    /// See [`ready`](Cluster::ready).
     pub async fn ready_for_store(&self, node: NodeId) -> Result<(), ClientError> {
         self.health(node, route::READYZ_FOR_STORE).await
     }
@@ -171,10 +174,10 @@ impl Cluster {
         answer.map(|_| ()).map_err(|source| ClientError::Exchange { address, source })
     }
 
-    /// Returns the id of the target node.
+    /// Resolves a target to a node ID.
     ///
     /// # Errors
-    /// There is no coordinator.
+    /// Fails if the target is the coordinator and there is none.
     pub async fn node_of(&self, target: FailTarget) -> Result<NodeId, ClientError> {
         match target {
             FailTarget::Node(node) => Ok(node),
@@ -182,10 +185,10 @@ impl Cluster {
         }
     }
 
-    /// Returns a client with the same settings that asks only this node.
+    /// Returns a client with the same settings that contacts only `node`.
     ///
     /// # Errors
-    /// No such node, or no node answers.
+    /// Fails if the node is unknown or no node responds.
     pub async fn only(&self, node: NodeId) -> Result<Cluster, ClientError> {
         let answers = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
         let url = match self.at(node, answers).await {
@@ -196,10 +199,10 @@ impl Cluster {
         Cluster::new(ClientSettings { nodes, ..self.shared.settings.as_ref().clone() })
     }
 
-    /// Simulates a failure of a node for `duration`, and returns the node's id.
+    /// Simulates a node failure for `duration` and returns the node's ID.
     ///
     /// # Errors
-    /// No such node, no coordinator, no answer, or a refusal.
+    /// Fails if the target cannot be resolved, does not respond or rejects the command.
     pub async fn fail(&self, target: FailTarget, duration: Duration) -> Result<NodeId, ClientError> {
         let node = self.node_of(target).await?;
         let command = FailCommand { duration_ms: duration.as_millis() as u64 };
@@ -207,10 +210,10 @@ impl Cluster {
         Ok(node)
     }
 
-    /// Replaces the faults of a node's links; an empty list heals them.
+    /// Replaces a node's link faults. An empty list heals its links.
     ///
     /// # Errors
-    /// No such node, no answer, or a refusal.
+    /// Fails if the node is unknown, does not respond or rejects the command.
     pub async fn set_faults(&self, node: NodeId, faults: &[LinkFault]) -> Result<(), ClientError> {
         self.command(node, route::FAULTS, faults).await
     }
@@ -226,7 +229,8 @@ impl Cluster {
         self.at(node, post).await.map(drop)
     }
 
-    /// Calls a node at its last known address. If no connection can be made, asks the other nodes where it is now, and calls it there.
+    /// Calls a node at its last known address. If the connection fails, looks up its current address from its peers and
+    /// retries there.
     pub(super) async fn at<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, AttemptError>>,
@@ -244,19 +248,19 @@ impl Cluster {
         answer.map_err(|source| ClientError::Exchange { address, source })
     }
 
-    /// Returns the events of one node from number `since` on, oldest first. Returns at most 1,024 events: for more, ask again from the last
-    /// number + 1.
+    /// Returns up to 1,024 of a node's events starting at number `since`, oldest first. To get more, call again with
+    /// the last number plus one.
     ///
     /// # Errors
-    /// No such node, no answer, or a refusal.
+    /// Fails if the node is unknown, does not respond or rejects the request.
     pub async fn events(&self, node: NodeId, since: u64) -> Result<Vec<Event>, ClientError> {
         self.at(node, |url| async move { self.events_at(&url, since).await }).await
     }
 
-    /// The confirmed coordinator of the highest term that any node knows.
+    /// Returns the confirmed coordinator with the highest term known to any node.
     ///
     /// # Errors
-    /// No node answers, or none knows a coordinator.
+    /// Fails if no node responds or there is no coordinator.
     pub async fn coordinator(&self) -> Result<Leadership, ClientError> {
         let reports = self.status().await;
         if reports.iter().all(|report| report.result.is_err()) {
@@ -266,17 +270,17 @@ impl Cluster {
         confirmed_coordinator(&statuses).ok_or(ClientError::NoCoordinator)
     }
 
-    /// Returns the coordinator of the highest term that the nodes of the settings name. Asks no other nodes, and does not check whether the
-    /// coordinator still has a majority.
+    /// Returns the coordinator with the highest term reported by the configured nodes. Does not query other nodes or
+    /// check that the coordinator still has a quorum.
     pub async fn coordinator_by_their_word(&self) -> Option<Leadership> {
         let reports = self.status_of_configured().await;
         reports.iter().filter_map(|report| report.result.as_ref().ok()?.coordinator).max()
     }
 
-    /// The elections that the cluster remembers, the oldest first.
+    /// Returns the cluster's election history, oldest first.
     ///
     /// # Errors
-    /// No node answers.
+    /// Fails if no node responds.
     pub async fn elections(&self) -> Result<Vec<ElectionResult>, ClientError> {
         let mut latest: Option<Vec<ElectionResult>> = None;
         for node in &self.shared.nodes {
@@ -293,19 +297,19 @@ impl Cluster {
     /// Like [`events`](Self::events), for the node at `address`.
     ///
     /// # Errors
-    /// No answer, or a refusal.
+    /// Fails if the node does not respond or rejects the request.
     pub async fn events_at(&self, address: &str, since: u64) -> Result<Vec<Event>, AttemptError> {
         self.get_known(address, &format!("{}?since={since}", route::EVENTS)).await
     }
 
-    /// Reads a list, and skips items that this release cannot parse: a node of a later release may send new kinds.
+    /// Fetches a list, skipping items that this release cannot parse, since newer nodes may send new variants.
     async fn get_known<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<Vec<T>, AttemptError> {
         let items: Vec<serde_json::Value> = self.get(address, path).await?;
         Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
     }
 
-    /// Returns the reason why no node answered a query: the [refusal](Self::refusal) if there is one, else the answer of a node that is not
-    /// active, else the error that names all addresses.
+    /// Returns the best error for a query that no node served: a [non-retryable error](Self::refusal) if there is one,
+    /// then the response of an inactive node, and otherwise an error that lists all addresses.
     pub fn nobody_answers(&self) -> ClientError {
         let is_not_active = |(_, error): &(String, AttemptError)| error.refusal() == Some(ProblemCode::NotActive);
         let not_active = || {
@@ -316,8 +320,8 @@ impl Cluster {
         self.refusal().or_else(not_active).unwrap_or_else(silence)
     }
 
-    /// Looks at the last error of each node, and returns the first one that a retry would not change. Its node runs, but does not serve
-    /// this caller.
+    /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
+    /// this client.
     pub fn refusal(&self) -> Option<ClientError> {
         let is_final = |error: &AttemptError| match error {
             AttemptError::Refused(problem) => !problem.code.is_worth_a_retry(),
@@ -327,7 +331,7 @@ impl Cluster {
         Some(ClientError::Exchange { address, source })
     }
 
-    /// The nodes that did not answer their last query, and why.
+    /// Returns the URL and error of each node whose last query failed.
     fn failures(&self) -> impl Iterator<Item = (String, AttemptError)> {
         self.shared.nodes.iter().filter_map(|node| {
             let failure = node.failure.lock().clone()?;
@@ -335,7 +339,7 @@ impl Cluster {
         })
     }
 
-    /// The error that names all addresses, and why one of them did not answer.
+    /// Builds the error that lists all node addresses and one underlying cause.
     pub(super) fn silence(&self, why: Option<&AttemptError>) -> ClientError {
         let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
         let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_here) {
@@ -346,7 +350,7 @@ impl Cluster {
         ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }
     }
 
-    /// Returns the URL of a node. If it is not known yet, asks all nodes for their ids.
+    /// Returns a node's URL, querying all nodes for their IDs if it is not known yet.
     pub(super) async fn url_of(&self, node: NodeId) -> Result<String, ClientError> {
         let find = || {
             let moved = self.shared.moved.lock().get(&node).cloned();
@@ -370,7 +374,7 @@ impl Cluster {
         Err(ClientError::UnknownNode { node, known })
     }
 
-    /// Builds a request without a user's signature. It carries the client's own credentials instead.
+    /// Builds a request that carries the client's credentials instead of a user's signature.
     pub(super) fn unsigned(&self, method: Method, url: &str) -> RequestBuilder {
         self.shared.settings.credentials.show(url, self.shared.connections.request(method, url))
     }

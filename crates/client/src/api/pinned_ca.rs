@@ -1,5 +1,5 @@
-//! The first call to a cluster that is known from an invitation alone. The invitation has the fingerprint of the cluster's authority, and
-//! each node shows the authority's certificate along with its own. So the client knows whom to trust before it sends anything.
+//! Bootstraps trust from an invitation code. The code contains the fingerprint of the cluster CA, and each node
+//! includes the CA certificate in its chain, so the client can pin the CA before sending any data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use super::error::{AttemptError, ClientError};
 use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 
-/// How long a node may take to answer. All are asked at the same time.
+/// Timeout for each node. All nodes are contacted concurrently.
 const LIMIT: Duration = Duration::from_secs(3);
 
 impl ClientSettings {
-    /// The settings for the cluster of an invitation, whose authority this checks.
+    /// Builds settings for the cluster in an invitation, verifying its CA against the invitation's fingerprint.
     ///
     /// # Errors
-    /// No node answers, or the nodes of another cluster do.
+    /// Fails if no node responds or the responding nodes belong to another cluster.
     pub async fn invited(line: &InvitationLine) -> Result<ClientSettings, ClientError> {
         let authority = find_authority(&line.nodes, line.authority).await?;
         let nodes = line.nodes.iter().map(|address| NodeAddress { node: None, url: url_of(address) }).collect();
@@ -39,7 +39,7 @@ fn url_of(address: &Address) -> String {
     format!("https://{address}")
 }
 
-/// Returns the certificate of the authority with this fingerprint, from the first node that shows it.
+/// Returns the CA certificate with the given fingerprint from the first node that presents it.
 async fn find_authority(nodes: &[Address], wanted: Fingerprint) -> Result<CertificateDer<'static>, ClientError> {
     let ask = async |address: &Address| (url_of(address), authority_at(&url_of(address), wanted).await);
     let mut asking: FuturesUnordered<_> = nodes.iter().map(ask).collect();
@@ -50,7 +50,7 @@ async fn find_authority(nodes: &[Address], wanted: Fingerprint) -> Result<Certif
             Err(source) => failures.push((address, source)),
         }
     }
-    // A node that answered tells more than one that did not.
+    // A certificate error is more informative than a connection error.
     let answered = failures.iter().position(|(_, error)| matches!(error, AttemptError::Certificate(_)));
     if let Some(index) = answered {
         let (address, source) = failures.swap_remove(index);
@@ -86,13 +86,13 @@ async fn authority_at(url: &str, wanted: Fingerprint) -> Result<CertificateDer<'
     }
 }
 
-/// Looks for the wanted certificate among those that a node shows, and then ends the connection. The fingerprint proves which certificate it
-/// is, whoever shows it; whether a node belongs to that authority is checked in each later connection.
+/// Looks for the pinned CA in the server's chain and then aborts the handshake. The fingerprint authenticates the
+/// certificate regardless of which server presents it. Later connections verify each node against that CA.
 #[derive(Debug)]
 struct Search {
     wanted: Fingerprint,
     schemes: Vec<SignatureScheme>,
-    /// What the node has shown: the wanted certificate, or only others.
+    /// `None` until a chain is received, then the pinned CA if the chain contained it.
     shown: Mutex<Option<Option<CertificateDer<'static>>>>,
 }
 

@@ -1,4 +1,4 @@
-//! *Lines*: connections through a node, between users whose machines cannot reach each other.
+//! Relays: connections through a node between users whose machines cannot reach each other directly.
 
 use std::time::Duration;
 
@@ -17,16 +17,17 @@ use super::error::{AttemptError, ClientError};
 use super::http;
 use super::signer::{Signer, fresh_id};
 
-/// How long a node may take to open a line: it waits a few seconds for the other side.
+/// Timeout for opening a relay. The node waits a few seconds for the other party.
 const LIMIT: Duration = Duration::from_secs(8);
 
 impl Cluster {
-    /// Returns a node at which the signer can wait for a caller: the first that answers, beginning at a random one of the settings.
+    /// Picks a node on which the signer can wait for relayed connections: the first configured node that responds,
+    /// starting from a random one.
     pub async fn any_node(&self, signer: &Signer) -> Option<NodeId> {
         let nodes = &self.shared.nodes;
         let first = rand::random_range(..nodes.len());
         for known in nodes.iter().cycle().skip(first).take(nodes.len()) {
-            // Only a caller with the admin token can read the status of a node. But a node also names its id when it opens a line.
+            // Reading a node's status requires the admin token, but the relay handshake also returns the node ID.
             if let Ok((node, _)) = self.line(&known.url, signer, None).await {
                 known.learn_id(node);
                 return Some(node);
@@ -35,16 +36,15 @@ impl Cluster {
         None
     }
 
-    /// Opens a line at `node`. With a `letter`, the line leads to the owner who offers a picture in that letter, and who waits at this
-    /// node. Without a letter, the signer is the one who waits there, for a caller. No bytes arrive until the other side sends some.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Opens a relay through `node`. Given an inbox item number, connects to the owner who made that offer and is
+    /// waiting on this node. Without one, the signer waits there for an incoming connection. No data arrives until the
+    /// other party sends some.
     pub async fn joint(&self, signer: &Signer, node: NodeId, letter: Option<u64>) -> Result<Upgraded, ClientError> {
         let known = self.shared.nodes.iter().map(|known| known.url.as_str()).collect::<Vec<_>>().join(", ");
         let mut failed = ClientError::UnknownNode { node, known };
         for known in &self.shared.nodes {
-            // A node at which the owner does not wait refuses the call at once. So a caller can also try nodes whose ids are unknown.
+            // A node rejects the request immediately if the owner is not waiting there, so it is cheap to try nodes
+            // with unknown IDs.
             if known.id().map_or(letter.is_some(), |id| id == node) {
                 match self.line(&known.url, signer, letter).await {
                     Ok((_, line)) => return Ok(line),
@@ -67,7 +67,7 @@ impl Cluster {
         let request = request
             .header(CONNECTION, "upgrade")
             .header(UPGRADE, "websocket")
-            // Proxies demand this header and the next (RFC 6455).
+            // Proxies require this header and the next (RFC 6455).
             .header(SEC_WEBSOCKET_VERSION, "13")
             .header(SEC_WEBSOCKET_KEY, BASE64_STANDARD.encode(id.0))
             .header("authorization", signer.authorization("GET", &path, BodyHash::of(&[]), id))

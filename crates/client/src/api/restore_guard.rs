@@ -1,4 +1,5 @@
-//! Checks whether a cluster that is believed lost still runs: two copies of one cluster must never run side by side.
+//! Checks whether a cluster that is presumed lost is still running. Two copies of one cluster must never run at the
+//! same time.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +13,18 @@ use image_cloud_base::protocol::status::NodeStatus;
 use super::cluster::Cluster;
 use super::error::AttemptError;
 
-/// A node that answers, and has the data of the cluster in question.
+/// A responding node that holds the cluster's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Living {
     /// The node's URL.
     pub address: String,
-    /// The node's id, if the node reports it.
+    /// The node's ID, if it reported one.
     pub node: Option<NodeId>,
 }
 
 impl Cluster {
-    /// Returns the nodes of the settings that run with the data of this cluster, or of one of its members. All are asked concurrently. A
-    /// node that does not answer within the query timeout counts as not running.
+    /// Returns the configured nodes that are running with the data of `cluster` or of one of its `members`. Nodes are
+    /// queried concurrently, and those that exceed the query timeout are treated as stopped.
     pub async fn living(&self, cluster: ClusterId, members: &BTreeSet<MemberId>) -> Vec<Living> {
         let ask = async |address: &String| {
             let node = match self.get::<NodeStatus>(address, route::STATUS).await {
@@ -33,11 +34,11 @@ impl Cluster {
                     (is_member || is_of_cluster).then_some(Some(status.node))
                 }
                 Err(AttemptError::Connection(_) | AttemptError::Timeout(_)) => None,
-                // A node tells its cluster id even to a client without the admin token, or to one that cannot read the status of its
-                // release.
+                // The cluster ID is available even without the admin token, or when this client cannot parse the node's
+                // status format.
                 Err(_) => match self.get::<ClusterIdentity>(address, sharing::route::IDENTITY).await {
                     Ok(identity) => (identity.cluster_id == cluster).then_some(None),
-                    // A node that refuses this too, for example because it is busy, may belong to this cluster.
+                    // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
                     Err(error) => error.refusal().is_some_and(|why| why != ProblemCode::NoClusterId).then_some(None),
                 },
             };

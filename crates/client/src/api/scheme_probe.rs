@@ -1,4 +1,4 @@
-//! Finds out what listens at an address: a node or another program, and with TLS or without.
+//! Probes an address to detect whether the listener is a node and whether it uses TLS.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -8,10 +8,11 @@ use image_cloud_base::protocol::job::route::LIVEZ;
 
 use super::settings::NodeAddress;
 
-/// How long to wait for a connection, and for an answer from a node on this machine. A node that simulates a failure never answers.
+/// Connect timeout, and response timeout for a local node. A node that is simulating a failure never responds.
 const WAIT: Duration = Duration::from_millis(300);
 
-/// Changes `http` to `https` in all addresses if the first node that answers speaks TLS: all nodes of a cluster use the same scheme.
+/// Switches all addresses from `http` to `https` if the first responding node uses TLS. All nodes of a cluster use the
+/// same scheme.
 pub fn find(nodes: &mut [NodeAddress]) {
     let in_clear = nodes.iter().filter_map(|node| node.url.strip_prefix("http://"));
     if in_clear.filter_map(speaks_tls).next() == Some(true) {
@@ -23,19 +24,20 @@ pub fn find(nodes: &mut [NodeAddress]) {
     }
 }
 
-/// Whether a node runs at an address of this machine without TLS. Other programs use the same ports.
+/// Returns whether a node without TLS is running at a local address, as opposed to another program using the same port.
 pub fn node_runs_at(host: &str) -> bool {
     let mut answer = Vec::new();
     let read = ask(host).map(|stream| stream.take(4096).read_to_end(&mut answer));
     matches!(read, Some(Ok(_))) && answer.ends_with(b"\r\n\r\nlive\n")
 }
 
-/// Whether a program listens at the URL of a node.
+/// Returns whether a node's URL accepts TCP connections.
 pub fn is_reached(url: &str) -> bool {
     connect(url.split_once("://").map_or(url, |(_, host)| host)).is_some()
 }
 
-/// Sends an unencrypted request: a server with TLS answers with an alert, or closes the connection. Returns none if no server answers.
+/// Detects TLS by sending a plaintext request, to which a TLS server responds with an alert or by closing the
+/// connection. Returns `None` if no server responds.
 fn speaks_tls(host: &str) -> Option<bool> {
     let mut first = [0; 4];
     match ask(host)?.read(&mut first) {
@@ -45,11 +47,12 @@ fn speaks_tls(host: &str) -> Option<bool> {
     }
 }
 
-/// Asks a server without TLS whether it lives. Returns the connection on which it answers, or none if there is no server.
+/// Sends a plaintext liveness request and returns the connection, or `None` if no server is listening.
 fn ask(host: &str) -> Option<TcpStream> {
     let mut stream = connect(host)?;
     stream.set_read_timeout(Some(WAIT)).ok()?;
-    // One write for the whole request: a server that closes the connection after a first part would make a second write fail.
+    // Send the request in a single write, because a second write would fail if the server closed the connection after
+    // the first.
     let request = format!("GET {LIVEZ} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
     Some(stream)
@@ -67,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    /// The schemes that `find` chooses for two addresses: nobody listens at the first, and a server sends `answer` at the second.
+    /// Returns the schemes detected for two addresses: a closed port, and a server that sends `response`.
     fn found(answer: &'static [u8]) -> Vec<String> {
         let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

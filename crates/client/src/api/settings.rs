@@ -1,4 +1,4 @@
-//! The settings of a client: node addresses, credentials, timeouts and limits.
+//! Client settings: node addresses, credentials, timeouts and limits.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -17,23 +17,23 @@ use rustls::pki_types::CertificateDer;
 
 use super::error::ClientError;
 
-/// The address of a node, and the node's id if it is known.
+/// A node's address and, if known, its ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// The node's id. If it is not known, the client learns it from the node's first answer.
+    /// The node's ID. If `None`, the client takes it from the node's first response.
     pub node: Option<NodeId>,
     /// `http://HOST:PORT` or `https://HOST:PORT`, without a path.
     pub url: String,
 }
 
-/// The port of a node whose address names none.
+/// The port used when an address does not specify one.
 const PORT: u16 = 8001;
 
 impl FromStr for NodeAddress {
     type Err = ClientError;
 
-    /// Takes `http://HOST:PORT` and `https://HOST:PORT`, and without a scheme also `HOST:PORT`, `HOST` (for port 8001) and `PORT` (for a
-    /// port of this machine). The missing scheme is http for this machine, and https for any other.
+    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `PORT` (on this machine). The
+    /// scheme defaults to `http` for loopback addresses and `https` otherwise.
     fn from_str(text: &str) -> Result<Self, ClientError> {
         let text = text.trim();
         let wrong = |reason: String| ClientError::BadAddress { address: text.to_owned(), reason };
@@ -54,19 +54,19 @@ impl FromStr for NodeAddress {
 }
 
 impl NodeAddress {
-    /// The nodes of a configuration.
+    /// Returns the addresses of all nodes in a configuration.
     pub fn configured(config: &ClusterConfig) -> Vec<NodeAddress> {
         let address = |node: &ConfiguredNode| NodeAddress { node: Some(node.id), url: config.url(node) };
         config.nodes.iter().map(address).collect()
     }
 
-    /// Whether the node is on this machine.
+    /// Returns whether the node has a loopback address.
     pub(super) fn is_here(&self) -> bool {
         Url::parse(&self.url).is_ok_and(|url| is_loopback(&url))
     }
 }
 
-/// Adds the host or port that an address without a scheme leaves out.
+/// Fills in the default host or port of an address without a scheme.
 fn with_host_and_port(text: &str) -> String {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return format!("127.0.0.1:{text}");
@@ -86,58 +86,60 @@ fn is_loopback(url: &Url) -> bool {
     }
 }
 
-/// The settings of a client. Start from [`ClientSettings::new`] and change what you need.
+/// Client settings. Start from [`ClientSettings::new`] and override fields as needed.
 #[derive(Clone, Debug)]
 pub struct ClientSettings {
     /// All nodes of the cluster.
     pub nodes: Vec<NodeAddress>,
-    /// How long one logical request may take, all attempts included.
+    /// Overall deadline for a request, including retries.
     pub request_deadline: Duration,
-    /// The shortest time limit of one attempt of an image job. The limit is twice the moving 99th percentile of past attempts if that is
+    /// Minimum timeout for one attempt of an image job. Twice the moving p99 of past attempts is used if that is
     /// longer.
     pub attempt_timeout: Duration,
-    /// How long to wait for the coordinator's placement. A node that takes longer to answer an announcement counts as late.
+    /// Time to wait for the coordinator's placement. A node that takes longer to respond to an announcement is
+    /// considered slow.
     pub announce_timeout: Duration,
-    /// How long an announcement may hang before its connection is dropped and the node counts as silent.
+    /// Time after which a hung announcement is aborted and the node is considered unresponsive.
     pub announce_hang: Duration,
-    /// How often a silent node is tried again while there are requests to announce.
+    /// Interval at which an unresponsive node is retried while there are requests to announce.
     pub probe_interval: Duration,
-    /// The longest back-off after the first failure. It doubles with each further one. The client waits for a random part of it, half on
-    /// average.
+    /// Maximum backoff after the first failure, doubled after each further one. The actual delay is a random fraction
+    /// of it, half on average (full jitter).
     pub back_off_base: Duration,
-    /// The longest back-off that the client chooses by itself. A node may ask for more.
+    /// Upper bound on the client's own backoff. A node may request a longer delay.
     pub back_off_cap: Duration,
-    /// The most uploads that run concurrently. Further ones wait.
+    /// Maximum number of concurrent uploads. Further uploads wait.
     pub upload_limit: usize,
-    /// The largest finished image that is accepted, in bytes.
+    /// Maximum size of a result image, in bytes.
     pub answer_limit: u64,
-    /// How long status, events and commands may take.
+    /// Timeout for status queries, event queries and commands.
     pub query_timeout: Duration,
-    /// The seed of the random generator, which varies back-offs and breaks ties between nodes.
+    /// Random seed for backoff jitter and for breaking ties between nodes.
     pub seed: u64,
     pub credentials: ClientCredentials,
-    /// Called with the reason when a request has to wait for the cluster: once per client, and for a [`Watch`](super::Watch) once per
-    /// interruption.
+    /// Called with the reason when a request has to wait for the cluster: once per client, and once per interruption
+    /// for a [`Watch`](super::Watch).
     pub on_wait: fn(&str),
 }
 
-/// What a client shows to nodes, and which certificate authorities it trusts.
+/// The credentials that a client presents and the CAs that it trusts.
 #[derive(Clone, Debug, Default)]
 pub struct ClientCredentials {
-    /// The certificate authorities that may have signed the certificate of a node.
+    /// The CAs trusted to sign node certificates.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// The admin token. Requests without a user's signature carry it, but only where it stays secret: over TLS and on loopback.
+    /// The admin token. It is attached to requests without a user's signature, but only over TLS or loopback.
     pub token: Option<AdminToken>,
-    /// The name of the expected cluster, from the certificate of its authority. Nodes of other clusters refuse the requests. None accepts
-    /// any cluster.
+    /// The expected cluster name, taken from the CA certificate. Nodes of other clusters reject the requests. `None`
+    /// accepts any cluster.
     pub cluster: Option<String>,
 }
 
 impl ClientCredentials {
-    /// Reads the credentials from files. Files that the caller names must exist. Those of the configuration are used if they exist.
+    /// Loads credentials from files. Explicit paths must exist, while files in the configured secrets directory are
+    /// optional.
     ///
     /// # Errors
-    /// A file cannot be read, or does not hold what it should.
+    /// Fails if a file is unreadable or invalid.
     pub fn found(config: &ClusterConfig, token: Option<&Path>, ca: Option<&Path>) -> Result<Self, SecretsError> {
         let configured = |name| Some(config.secrets_directory().join(name)).filter(|path: &PathBuf| path.exists());
         let token = token.map(Path::to_owned).or_else(|| configured(ADMIN_TOKEN_FILE));
@@ -151,7 +153,7 @@ impl ClientCredentials {
         })
     }
 
-    /// Adds the admin token, where it stays secret, and the name of the expected cluster to a request without a user's signature.
+    /// Adds the expected cluster name and, if the connection is secure, the admin token to an unsigned request.
     pub(crate) fn show(&self, url: &str, request: RequestBuilder) -> RequestBuilder {
         let request = match &self.cluster {
             Some(cluster) => request.header(CLUSTER, cluster),
@@ -163,12 +165,12 @@ impl ClientCredentials {
         }
     }
 
-    /// Whether the client has a token that it does not send to this node, because it would travel unencrypted.
+    /// Returns whether the client has a token but does not send it to `node` because the connection is unencrypted.
     pub fn withholds_token(&self, node: &NodeAddress) -> bool {
         self.token.is_some() && self.token_for(&node.url).is_none()
     }
 
-    /// Returns the token for this address, or none if it would travel there unencrypted.
+    /// Returns the token to send to `url`, or `None` if it would cross the network unencrypted.
     fn token_for(&self, url: &str) -> Option<&AdminToken> {
         let token = self.token.as_ref()?;
         let url = Url::parse(url).ok()?;
@@ -177,7 +179,7 @@ impl ClientCredentials {
 }
 
 impl ClientSettings {
-    /// The default settings for these nodes.
+    /// Creates default settings for the given nodes.
     pub fn new(nodes: Vec<NodeAddress>, seed: u64) -> Self {
         ClientSettings {
             nodes,
@@ -197,8 +199,8 @@ impl ClientSettings {
         }
     }
 
-    /// Settings for a client that runs beside the nodes of a configuration and has their secrets. The client knows all these nodes, and may
-    /// administer the cluster.
+    /// Creates settings for a client that has access to the nodes' own secrets. The client knows every configured node
+    /// and has admin access.
     pub fn beside(config: &ClusterConfig, secrets: &NodeSecrets, seed: u64) -> Self {
         let credentials = ClientCredentials {
             authorities: vec![secrets.credentials.authority.clone()],

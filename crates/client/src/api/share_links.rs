@@ -1,4 +1,4 @@
-//! Calls about links to pictures.
+//! Share link API.
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::LetterAnswer;
@@ -10,10 +10,7 @@ use super::error::ClientError;
 use super::signer::{Signer, fresh_id};
 
 impl Cluster {
-    /// Makes a link to pictures of the signer.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a share link for images owned by the signer.
     pub async fn make_link(
         &self,
         signer: &Signer,
@@ -23,18 +20,16 @@ impl Cluster {
         self.post_signed(signer, id, route::LINKS, request).await
     }
 
-    /// The signer's links.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the signer's share links.
     pub async fn picture_links(&self, signer: &Signer) -> Result<Links, ClientError> {
         self.signed(signer, fresh_id(), Method::GET, route::LINKS, Vec::new()).await
     }
 
-    /// Takes a link back.
+    /// Revokes a share link.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::NotFound`](crate::protocol::problem::ProblemCode::NotFound) if there is none with this number.
+    /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem::ProblemCode::NotFound) if there is no
+    /// link with this number.
     pub async fn close_link(&self, signer: &Signer, number: u64) -> Result<LetterAnswer, ClientError> {
         self.signed(signer, fresh_id(), Method::DELETE, &format!("{}?number={number}", route::LINKS), Vec::new()).await
     }

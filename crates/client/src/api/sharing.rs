@@ -1,4 +1,4 @@
-//! Calls about users and rights. They go to the leader. Users sign their requests; those of administrators carry the admin token instead.
+//! User and rights API. Requests go to the leader and carry either a user's signature or the admin token.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
@@ -20,19 +20,13 @@ use super::http::{self, to_json};
 use super::signer::Signer;
 
 impl Cluster {
-    /// Returns the identity of the cluster, which a client needs before it can sign anything.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the cluster's identity, which a client needs before it can sign requests.
     pub async fn identity(&self) -> Result<ClusterIdentity, ClientError> {
         let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{}", route::IDENTITY));
         self.at_leader(build, http::json).await
     }
 
-    /// All users, in the order of their ids.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns all users, ordered by ID.
     pub async fn users(&self, signer: Option<&Signer>, id: RequestId) -> Result<Vec<User>, ClientError> {
         let mut users: Vec<User> = Vec::new();
         loop {
@@ -46,10 +40,7 @@ impl Cluster {
         }
     }
 
-    /// The user of that name, or with that id.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Looks up a user by name or ID.
     pub async fn user(
         &self,
         signer: Option<&Signer>,
@@ -78,10 +69,10 @@ impl Cluster {
         }
     }
 
-    /// Registers the signer, whose keys are new, as a user.
+    /// Registers the signer's new keys as a user.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Conflict`] if the name is taken.
+    /// Fails with [`ProblemCode::Conflict`] if the name is taken.
     pub async fn register(
         &self,
         signer: &Signer,
@@ -91,18 +82,16 @@ impl Cluster {
         self.post_signed(signer, id, route::USERS, registration).await
     }
 
-    /// Replaces the signer's keys by `to`.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Replaces the signer's keys.
     pub async fn rotate_keys(&self, signer: &Signer, id: RequestId, to: UserKeys) -> Result<UserChanged, ClientError> {
         self.post_signed(signer, id, route::KEYS, &Rotation { to }).await
     }
 
-    /// Creates an invitation that is valid for `for_ms` milliseconds, for anybody or for one name. Needs the admin token.
+    /// Creates an invitation that is valid for `ttl_ms` milliseconds and optionally restricted to one name. Requires
+    /// the admin token.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Conflict`] if the name is taken.
+    /// Fails with [`ProblemCode::Conflict`] if the name is taken.
     pub async fn invite(&self, id: RequestId, for_ms: u64, name: Option<&str>) -> Result<Invitation, ClientError> {
         let body = to_json(&InvitationRequest { for_ms, name: name.map(str::to_owned) })?;
         let build = |base: &str| {
@@ -112,10 +101,7 @@ impl Cluster {
         self.at_leader(build, http::json).await
     }
 
-    /// Expels a user from the cluster. Needs the admin token.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Removes a user from the cluster. Requires the admin token.
     pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChanged, ClientError> {
         let path = route::USER.replace("{user}", &user.to_string());
         let build =
@@ -123,10 +109,7 @@ impl Cluster {
         self.at_leader(build, http::json).await
     }
 
-    /// Lets a user whose keys are lost register the same name again, within a week. Needs the admin token.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Allows a user who has lost their keys to register the same name again within a week. Requires the admin token.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChanged, ClientError> {
         let path = route::USER.replace("{user}", &user.to_string());
         let build =
@@ -134,10 +117,10 @@ impl Cluster {
         self.at_leader(build, http::json).await
     }
 
-    /// Performs an action on the rights to an image, such as a view, a grant or a lease.
+    /// Performs an action on an image's rights, such as a view, a grant or a lease.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Denied`] without the right to it.
+    /// Fails with [`ProblemCode::Denied`] if the signer lacks permission.
     pub async fn act(
         &self,
         signer: &Signer,
@@ -147,8 +130,8 @@ impl Cluster {
         self.post_signed(signer, id, route::RIGHTS, request).await
     }
 
-    /// Like [`act`](Self::act), but also returns the nodes that were asked, in order. The last one answered; those before it named another
-    /// node, or failed. The entry of a node whose id is unknown is none.
+    /// Like [`act`](Self::act), but also returns the nodes that were tried, in order. The last one responded, and the
+    /// earlier ones redirected or failed. Nodes with an unknown ID appear as `None`.
     pub async fn act_traced(
         &self,
         signer: &Signer,
@@ -167,18 +150,15 @@ impl Cluster {
         (asked.iter().map(node).collect(), result)
     }
 
-    /// Reads the rights to an image without spending a view.
+    /// Reads an image's rights without spending a view.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Denied`] without any right to it.
+    /// Fails with [`ProblemCode::Denied`] if the signer has no rights to the image.
     pub async fn look(&self, signer: &Signer, id: RequestId, request: &LookRequest) -> Result<Look, ClientError> {
         self.post_signed(signer, id, route::LOOK, request).await
     }
 
-    /// Returns those of the signer's own images that have a record in the ledger.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Returns the signer's images that have a record in the ledger.
     pub async fn images(&self, signer: &Signer, id: RequestId) -> Result<Vec<OwnedImage>, ClientError> {
         let mut images: Vec<OwnedImage> = Vec::new();
         loop {
@@ -194,10 +174,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a node for the header of an image that the client seals by itself.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Requests the header for an image that the client seals locally.
     pub async fn header(
         &self,
         signer: &Signer,
@@ -217,7 +194,7 @@ impl Cluster {
         self.signed(signer, id, Method::POST, path, to_json(body)?).await
     }
 
-    /// Sends one signed request. All attempts have the same id, but each one is signed anew.
+    /// Sends a signed request. Retries reuse the request ID but get a fresh signature.
     pub(super) async fn signed<T: DeserializeOwned>(
         &self,
         signer: &Signer,
@@ -229,7 +206,7 @@ impl Cluster {
         self.signed_traced(signer, id, (method, path), body, |_| {}).await
     }
 
-    /// Like [`signed`](Self::signed), but also passes the address of each node that is asked to `trace`.
+    /// Like [`signed`](Self::signed), but calls `trace` with the address of each node that is tried.
     async fn signed_traced<T: DeserializeOwned>(
         &self,
         signer: &Signer,

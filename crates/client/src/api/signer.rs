@@ -1,4 +1,4 @@
-//! Signs the requests of a user. Each attempt gets a new signature, because nodes accept a signature for only two minutes.
+//! Request signing. Each attempt is signed separately, because signatures expire after two minutes.
 
 use image_cloud_base::config::secrets::{SecretsError, random};
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
@@ -6,12 +6,12 @@ use image_cloud_base::identity::{SignedRequest, UserSecret};
 use image_cloud_base::protocol::user::{BodyHash, Date, UserKeys};
 use image_cloud_base::time::unix_millis;
 
-/// An id that no other request has.
+/// Generates a random request ID.
 pub fn fresh_id() -> RequestId {
     RequestId(rand::random())
 }
 
-/// A user of one cluster, with the secret keys. `Debug` does not print the keys.
+/// A user's identity and secret keys for one cluster. The `Debug` output omits the keys.
 #[derive(Clone, Debug)]
 pub struct Signer {
     pub cluster: ClusterId,
@@ -24,26 +24,27 @@ impl Signer {
         Signer { cluster, user, secret }
     }
 
-    /// A new user, whose keys are in memory only.
+    /// Generates a new user with in-memory keys.
     ///
     /// # Errors
-    /// The system has no randomness.
+    /// Fails if the system's random number generator is unavailable.
     pub fn fresh(cluster: ClusterId) -> Result<Signer, SecretsError> {
         let secret = UserSecret::from_bytes(&random()?);
         Ok(Signer::new(cluster, secret.public().user(), secret))
     }
 
-    /// The user's public keys.
+    /// Returns the user's public keys.
     pub fn keys(&self) -> UserKeys {
         self.secret.public()
     }
 
-    /// The user's secret keys.
+    /// Returns the user's secret keys.
     pub fn secret(&self) -> &UserSecret {
         &self.secret
     }
 
-    /// Returns the value of the `Authorization` header for this request, signed now. `path` includes the query, encoded as it is sent.
+    /// Signs a request with the current time and returns the `Authorization` header value. `path` includes the query
+    /// string, encoded as it is sent.
     pub fn authorization(&self, method: &str, path: &str, body: BodyHash, id: RequestId) -> String {
         let Signer { cluster, user, secret } = self;
         let (key, at) = (secret.public().id(), Date(unix_millis()));

@@ -1,4 +1,4 @@
-//! Shuts nodes down by command, so that they stand by, and lets them take part again.
+//! Puts nodes into standby and returns them to service.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,51 +16,51 @@ use super::cluster::Cluster;
 use super::error::ClientError;
 use super::http;
 
-/// How long a node may take to stand by, or to catch up, for which it may need a whole snapshot. A node that is still finishing its jobs
-/// gets more time.
+/// Time allowed for a node to enter standby or to catch up, which may require a full snapshot. Extended while the node
+/// is draining jobs.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long the other nodes may take to elect the next coordinator.
+/// Time allowed for the other nodes to elect a new coordinator.
 const ELECTION: Duration = Duration::from_secs(5);
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The voters that would still take part if one node did not.
+/// The voters that would remain available if one node were shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VotersLeft {
-    /// The voters that take part now and can reach one another, without that node.
+    /// The active, mutually reachable voters, excluding that node.
     pub taking_part: BTreeSet<NodeId>,
-    /// How many voters are a majority of all.
+    /// The quorum size.
     pub majority: usize,
-    /// How many voters the cluster has, with that node.
+    /// The total number of voters, including that node.
     pub voters: usize,
 }
 
-/// The result of telling a node to take part again.
+/// The result of returning a node to service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restarted {
-    /// Whether the node was standing by.
+    /// Whether the node was in standby.
     pub stood_by: bool,
-    /// Whether there is a coordinator, with which the node has caught up.
+    /// Whether there is a coordinator and the node has caught up with it.
     pub has_caught_up: bool,
 }
 
 impl VotersLeft {
-    /// Whether further voters are missing already, besides that node.
+    /// Returns whether any other voter is already unavailable.
     pub fn are_incomplete(&self) -> bool {
         self.taking_part.len() + 1 < self.voters
     }
 
-    /// Whether the remaining voters can elect a coordinator and commit writes.
+    /// Returns whether the remaining voters can elect a coordinator and commit writes.
     pub fn are_enough(&self) -> bool {
         self.taking_part.len() >= self.majority
     }
 }
 
 impl Cluster {
-    /// Returns the voters that would be left if `node` did not take part.
+    /// Returns the voters that would remain available without `node`.
     ///
     /// # Errors
-    /// No node answers.
+    /// Fails if no node responds.
     pub async fn voters_left_without(&self, node: NodeId) -> Result<VotersLeft, ClientError> {
         let (members, reports) = (self.members().await?, self.status().await);
         let takes_part =
@@ -73,13 +73,13 @@ impl Cluster {
             |status: &NodeStatus| status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer).collect();
         let sides = network_faults::sides(&left.map(|status| (status.node, cut_off(status))).collect());
         let taking_part = sides.into_iter().max_by_key(BTreeSet::len).unwrap_or_default();
-        // Before the cluster has begun there are no voters, and so no majority to lose.
+        // A cluster that has not been initialized has no voters and therefore no quorum to lose.
         let majority = if voters.is_empty() { 0 } else { majority(voters.len()) };
         Ok(VotersLeft { taking_part, majority, voters: voters.len() })
     }
 
-    /// Whether so many of these voters were shut down after they were counted that the rest is no majority. A voter that does not answer
-    /// does not count as shut down.
+    /// Returns whether enough of these voters have been shut down since they were counted that the rest is not a
+    /// quorum. Unresponsive voters are not counted as shut down.
     pub async fn others_have_left(&self, VotersLeft { taking_part, majority, .. }: &VotersLeft) -> bool {
         let reports = self.status().await;
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
@@ -87,10 +87,10 @@ impl Cluster {
         taking_part.len() < majority + leaving
     }
 
-    /// Returns the coordinator as soon as it is another node than `node`. Waits a few seconds at most for the election.
+    /// Waits a few seconds for a node other than `node` to become the coordinator, and returns it.
     ///
     /// # Errors
-    /// No other node coordinates in time.
+    /// Fails if no other coordinator is elected in time.
     pub async fn coordinator_other_than(&self, node: NodeId) -> Result<Leadership, ClientError> {
         let end = now() + ELECTION;
         loop {
@@ -103,23 +103,23 @@ impl Cluster {
         }
     }
 
-    /// Tells a node to hand over the lead, finish its jobs and stand by, and waits until it stands by.
+    /// Instructs a node to transfer leadership, drain its jobs and enter standby, and waits until it has done so.
     ///
     /// # Errors
-    /// No such node, no answer, a refusal, or it is not done after a minute.
+    /// Fails if the node is unknown, does not respond, rejects the command or has not finished after a minute.
     pub async fn shut_down(&self, node: NodeId) -> Result<(), ClientError> {
         self.order(node, route::SHUTDOWN).await?;
         self.wait_until(node, |status| status.stands_by).await.map(drop)
     }
 
-    /// Lets a node that stands by take part again, and waits until it has caught up.
+    /// Returns a standby node to service and waits until it has caught up.
     ///
     /// # Errors
-    /// As [`shut_down`](Self::shut_down).
+    /// See [`shut_down`](Self::shut_down).
     pub async fn restart(&self, node: NodeId) -> Result<Restarted, ClientError> {
         let StandbyAnswer { stood_by, .. } = self.order(node, route::RESTART).await?;
         let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
-        // A node is active and takes jobs even if there is no coordinator.
+        // A node is active and accepts jobs even without a coordinator.
         Ok(Restarted { stood_by, has_caught_up: status.coordinator.is_some() })
     }
 
@@ -131,8 +131,8 @@ impl Cluster {
         self.at(node, post).await
     }
 
-    /// Waits until the status of a node satisfies `condition`. The node may be silent for a moment, so errors count only when the time is
-    /// up. A node that is still finishing its jobs gets more time.
+    /// Polls a node's status until it satisfies `condition`. Errors are ignored until the deadline, because the node
+    /// may be briefly unresponsive. The deadline does not apply while the node is draining jobs.
     async fn wait_until(
         &self,
         node: NodeId,
@@ -154,7 +154,7 @@ impl Cluster {
     }
 }
 
-/// Whether a node stands by, or is finishing its last jobs before it does.
+/// Returns whether a node is in standby or draining its jobs before entering it.
 fn is_leaving(status: &NodeStatus) -> bool {
     status.stands_by || status.state == NodeState::Stopping
 }

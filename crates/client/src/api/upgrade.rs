@@ -1,4 +1,4 @@
-//! Finishes an upgrade of the cluster.
+//! Cluster upgrade API.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use super::error::ClientError;
 use super::http;
 use super::leader_search::Patience;
 
-/// How long the leader may take: it asks every member.
+/// Request timeout. It is long because the leader queries every member.
 const ANSWER: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Raises the cluster to the level of its newest release.
+    /// Raises the cluster version to that of the newest release in the cluster.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ProblemCode::Conflict`](crate::protocol::problem::ProblemCode::Conflict) as long as a member runs an older
-    /// program.
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) while any
+    /// member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<Upgraded, ClientError> {
         let build = |base: &str| self.unsigned(Method::POST, &format!("{base}{}", route::UPGRADE));
         let patience = Patience { first: ANSWER, later: ANSWER };

@@ -1,4 +1,4 @@
-//! Watches keys: a stream of changes. If its node is lost, the stream continues at another one, without gaps or repetitions.
+//! Key watches. A watch fails over to another node without missing or duplicating changes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,39 +13,39 @@ use super::cluster::Cluster;
 use super::error::{AttemptError, ClientError};
 use super::http;
 
-/// A node that sends nothing for this long counts as lost. Nodes send a sign of life more than twice in this time.
+/// A node is considered lost if it sends nothing for this long. Nodes send more than two keepalives in this time.
 const SILENCE: Duration = Duration::from_secs(25);
 
-/// The shortest time from the start of one connection to the next.
+/// Minimum interval between connections.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The longest event, in bytes.
+/// Maximum size of an event.
 const EVENT_LIMIT: usize = 4 << 20;
 
-/// A stream of changes.
+/// A stream of changes to the keys with a given prefix.
 pub struct Watch {
     cluster: Cluster,
     prefix: String,
-    /// The last revision that has been received completely.
+    /// The last fully received revision.
     seen: Option<u64>,
     node: usize,
-    /// The present connection, if there is one.
+    /// The current connection, if any.
     response: Option<Response>,
     /// When the last connection was opened.
     opened: Option<Moment>,
-    /// Whether the caller has been told that no node answers.
+    /// Whether `on_wait` has been called for the current outage.
     has_told: bool,
-    /// Received bytes that are no complete event yet.
+    /// Received bytes that do not yet form a complete event.
     unparsed: Vec<u8>,
-    /// Changes of a revision that may not be complete yet. They are handed out together, so that a lost connection neither hides nor
-    /// repeats any.
+    /// Changes of a revision that may be incomplete. They are released together, so that a reconnect neither drops nor
+    /// duplicates any.
     begun: Vec<Changed>,
     ready: VecDeque<Changed>,
 }
 
 impl Cluster {
-    /// Watches the keys that begin with `prefix`. The stream has all changes after the revision `after`; without it, all changes from now
-    /// on.
+    /// Watches the keys that start with `prefix`, beginning after the revision `after`, or from the current revision if
+    /// it is `None`.
     pub fn watch(&self, prefix: &str, after: Option<u64>) -> Watch {
         let prefix = prefix.to_owned();
         let (cluster, unparsed, begun, ready) = (self.clone(), Vec::new(), Vec::new(), VecDeque::new());
@@ -65,12 +65,12 @@ impl Cluster {
 }
 
 impl Watch {
-    /// Returns the next change, and waits for it as long as it takes.
+    /// Waits indefinitely for the next change.
     ///
     /// # Errors
-    /// No node answers the first request; the nodes do not keep changes that old
-    /// ([`Forgotten`](crate::protocol::problem::ProblemCode::Forgotten)); or a node sends a change that is invalid or too long, which
-    /// another node would send too.
+    /// Fails if no node responds to the initial request, if the requested revision has been compacted
+    /// ([`Forgotten`](image_cloud_base::protocol::problem::ProblemCode::Forgotten)), or if a change is invalid or too
+    /// large, which failing over would not fix.
     pub async fn next(&mut self) -> Result<Changed, ClientError> {
         loop {
             if let Some(changed) = self.ready.pop_front() {
@@ -78,7 +78,7 @@ impl Watch {
             }
             if self.response.is_none() {
                 match self.connect().await {
-                    // All nodes may be restarting at once. The watch continues after the last revision when one of them is back.
+                    // All nodes may be restarting. Resume from the last revision once one is back.
                     Err(error @ ClientError::NobodyAnswers { .. }) if self.opened.is_some() => {
                         if !std::mem::replace(&mut self.has_told, true) {
                             (self.cluster.shared.settings.on_wait)(&error.to_string());
@@ -93,7 +93,7 @@ impl Watch {
             let Some(response) = &mut self.response else { continue };
             match timeout(SILENCE, response.chunk()).await {
                 Ok(Ok(Some(piece))) => {
-                    // An event ends with two line feeds, which may come in different pieces. So the last byte is searched again.
+                    // The two newlines that end an event may be split across chunks, so rescan the last byte.
                     let looked_through = self.unparsed.len().saturating_sub(1);
                     self.unparsed.extend_from_slice(&piece);
                     if let Err(source) = self.take_events(looked_through) {
@@ -102,7 +102,7 @@ impl Watch {
                         return Err(ClientError::Exchange { address, source });
                     }
                 }
-                // The node is gone or silent. Continue at another one, after the last revision.
+                // The node is down or unresponsive. Resume from the last revision on another node.
                 _ => self.leave(),
             }
         }
@@ -116,7 +116,7 @@ impl Watch {
     }
 
     async fn connect(&mut self) -> Result<(), ClientError> {
-        // A node that is stopping may close each connection at once, so do not reconnect without a pause.
+        // A stopping node may close every connection immediately, so throttle reconnects.
         if let Some(early) = self.opened.and_then(|at| PAUSE.checked_sub(now().since(at))) {
             tokio::time::sleep(early).await;
         }
@@ -151,8 +151,8 @@ impl Watch {
         nodes[self.node % nodes.len()].url.clone()
     }
 
-    /// Takes complete events out of the received bytes. The first `looked_through` bytes are known to contain no end of an event, so that a
-    /// long event is not searched again with each piece.
+    /// Parses complete events from the buffer. The first `scanned` bytes are known to contain no terminator, which
+    /// avoids rescanning a long event for every chunk.
     fn take_events(&mut self, mut looked_through: usize) -> Result<(), AttemptError> {
         while let Some(end) = self.unparsed[looked_through..].windows(2).position(|pair| pair == b"\n\n") {
             let event: Vec<u8> = self.unparsed.drain(..looked_through + end + 2).collect();

@@ -1,7 +1,7 @@
-//! One round of announcements: what each node has answered about one request, and where the request goes. Pure.
+//! Pure state of one announcement round: collects the nodes' responses to a request and decides where to send it.
 //!
-//! The coordinator's placement is used as soon as it arrives. Without one, the client chooses the least-loaded node itself, as soon as no
-//! further answer is worth waiting for.
+//! The coordinator's placement is used as soon as it arrives. Without one, the client picks the least-loaded node once
+//! no useful response is outstanding.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::EncryptionResponse;
@@ -11,7 +11,7 @@ use image_cloud_base::time::Moment;
 use crate::api::AttemptError;
 use crate::api::announcer::{Index, Word};
 
-/// What one node has answered so far.
+/// The state of one node's response.
 #[derive(Clone, Debug)]
 enum Entry {
     Awaited,
@@ -21,34 +21,34 @@ enum Entry {
     Answered { response: EncryptionResponse, asked: Moment },
 }
 
-/// What to do now.
+/// The next step in a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Upload to the node that the coordinator chose.
+    /// Upload to the node assigned by the coordinator.
     Placed(Index),
-    /// No further answer is worth waiting for: choose one of these nodes.
+    /// Stop waiting and pick one of these nodes.
     Choose(Vec<Candidate>),
-    /// An answer is worth waiting for.
+    /// Wait for more responses.
     Wait,
-    /// No node takes jobs.
+    /// No node is accepting jobs.
     Nobody,
 }
 
-/// An active node, to be chosen by load.
+/// An active node that is eligible for load-based placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub index: Index,
-    /// The load that the node reported, in hundredths of a job per worker.
+    /// The reported load, in hundredths of a job per worker.
     pub load: u64,
-    /// When the node was asked for it.
+    /// When the announcement was sent.
     pub asked: Moment,
 }
 
-/// What the client knows about the nodes besides their answers.
+/// Client-side node state that is independent of the current round.
 pub(super) trait Knowledge {
-    /// The index of a node in the client's settings.
+    /// Returns the node's index in the client settings.
     fn index_of(&self, node: NodeId) -> Option<Index>;
-    /// Whether to avoid the node as long as there is another one.
+    /// Whether the node should be used only as a last resort.
     fn is_doubtful(&self, index: Index) -> bool;
 }
 
@@ -58,12 +58,12 @@ pub(super) struct Round {
 }
 
 impl Round {
-    /// A round among `nodes` nodes, all of them awaited.
+    /// Creates a round with every response pending.
     pub fn new(nodes: usize) -> Self {
         Round { entries: vec![Entry::Awaited; nodes] }
     }
 
-    /// Records what the announcer of a node said.
+    /// Records an update from a node's announcer.
     pub fn hear(&mut self, index: Index, word: Word) {
         self.entries[index] = match word {
             Word::Late => Entry::Late,
@@ -73,7 +73,7 @@ impl Round {
         };
     }
 
-    /// Ends the round: nodes that have not answered by now will not.
+    /// Ends the round, marking outstanding nodes as unresponsive.
     pub fn close(&mut self) {
         for entry in &mut self.entries {
             if matches!(entry, Entry::Awaited | Entry::Late) {
@@ -82,17 +82,17 @@ impl Round {
         }
     }
 
-    /// The refusal of a node that will never do this request, if there is one. It counts only if no other node takes the request.
+    /// Returns a permanent rejection, if any. It applies only if no other node accepts the request.
     pub fn refusal(&self) -> Option<&AttemptError> {
         self.entries.iter().find_map(|entry| if let Entry::Refused(error) = entry { Some(error) } else { None })
     }
 
-    /// Whether an active node has answered. If so, the round lasts no longer than the announce timeout.
+    /// Whether an active node has responded. If so, the announce timeout bounds the round.
     pub fn has_active_answer(&self) -> bool {
         self.candidates().next().is_some()
     }
 
-    /// Decides what to do, from the answers so far and from whether the time of the round is up.
+    /// Decides the next step from the responses so far and the round timer.
     pub fn verdict(&self, knowledge: &dyn Knowledge, clock: Clock) -> Verdict {
         let placed = self.placement().and_then(|node| knowledge.index_of(node));
         if let Some(index) = placed
@@ -116,7 +116,8 @@ impl Round {
         }
     }
 
-    /// The placement by the coordinator of the highest term that any answer names. It counts only in the coordinator's own answer.
+    /// Returns the placement from the coordinator of the highest reported term. Only the coordinator's own response is
+    /// authoritative.
     fn placement(&self) -> Option<NodeId> {
         let newest = self.answers().filter_map(|(_, response, _)| response.coordinator).max()?;
         self.answers()
@@ -138,15 +139,15 @@ impl Round {
     }
 }
 
-/// Whether the round may go on.
+/// Whether the round has timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clock {
     Running,
     TimeIsUp,
 }
 
-/// Returns the candidates with the lowest load. Jobs of this client that the reported load cannot include yet (`uncovered`) are added to
-/// it.
+/// Returns the least-loaded candidates, counting this client's jobs that are not yet reflected in the reported load
+/// (`uncovered`).
 pub(super) fn least_loaded(candidates: &[Candidate], uncovered: impl Fn(&Candidate) -> u64) -> Vec<Index> {
     let expected = |candidate: &Candidate| candidate.load + 100 * uncovered(candidate);
     let lowest = candidates.iter().map(expected).min();

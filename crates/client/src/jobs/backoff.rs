@@ -1,16 +1,16 @@
-//! Waiting between two attempts: full jitter, so that clients that failed together do not come back together
-//! (M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
+//! Exponential backoff with full jitter, so that clients that fail together do not retry in lockstep (M. Brooker,
+//! "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
 use std::time::Duration;
 
 use crate::api::ClientSettings;
 
-/// The longest wait that a node may ask for.
+/// Upper bound on the retry delay that a node can request.
 const RETRY_AFTER_CAP: Duration = Duration::from_secs(5);
 
-/// Returns how long to wait after `failed` failed attempts. `random` lies in [0, 1).
+/// Returns the delay after `failed` failed attempts. `random` must be in [0, 1).
 ///
-/// If a node has asked for a pause (`retry_after`), the jitter is added to it.
+/// If the node requested a delay (`retry_after`), the jitter is added to it.
 pub(super) fn back_off(
     settings: &ClientSettings,
     failed: usize,

@@ -1,4 +1,4 @@
-//! Image jobs: announced to all nodes, uploaded to the chosen one, repeated with the same id until there is one result.
+//! Image jobs: announce to all nodes, upload to the chosen one, and retry with the same ID until there is a result.
 //!
 //! ```text
 //! client                       node 1 (coordinator)     node 2              node 3
@@ -9,16 +9,19 @@
 //!   │ 6 ◀───────────────────────────────────────────── PNG, x-node, x-job-micros│
 //! ```
 //!
-//! 1. The client announces the request to **all** nodes: id, operation, size. Requests that arrive during an announcement share the next
-//!    one (`calls/announcer.rs`).
-//! 2. Every node answers with its load and the coordinator that it knows; the coordinator's answer carries the placement
-//!    ([`core::placement`](crate::core::placement)). If no placement comes within 100 ms, the client chooses the least-loaded node itself
-//!    (`round.rs`).
-//! 3. The image travels once, to the chosen node, with the request id as `Idempotency-Key` (`upload.rs`).
-//! 4. The node admits the job before it reads the image, or answers `Busy` with the time to wait ([`core::jobs`](crate::core::jobs)).
-//! 5. A worker thread at low priority seals or labels it ([`image`](crate::image)). If a decoder panics, only that request fails.
-//! 6. The answer is the finished PNG. A lost or refused attempt is repeated with the same id, full jitter and a deadline (`run.rs`); a node
-//!    answers a repeated id from a small bounded cache. Two nodes may both do the work; the client keeps the first good answer.
+//! 1. The client announces the request (ID, operation, size) to **all** nodes. Requests that arrive during an
+//!    announcement are batched into the next one (`api/announcer.rs`).
+//! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
+//!    ([`core::placement`](image_cloud_core::placement)). If no placement arrives within 100 ms, the client picks the
+//!    least-loaded node (`announce_round.rs`).
+//! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
+//! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
+//!    delay ([`core::admission`](image_cloud_core::admission)).
+//! 5. A low-priority worker thread seals or labels the image ([`image`](image_cloud_image)). A decoder panic fails only
+//!    that request.
+//! 6. The response body is the output PNG. Lost or rejected attempts are retried with the same ID and full jitter until
+//!    a deadline (`run.rs`). Nodes serve duplicate IDs from a small bounded cache. If two nodes both run the job, the
+//!    client uses the first successful response.
 
 mod announce_round;
 mod backoff;
@@ -37,33 +40,33 @@ use image_cloud_base::protocol::job::{Label, Operation, SealForm};
 
 use crate::api::{AttemptError, Signer};
 
-/// One logical request.
+/// A logical request, which may take several attempts.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// The request's id, which is the same in every attempt.
+    /// The request ID, reused across retries.
     pub id: RequestId,
-    /// The image file's bytes, as they are.
+    /// The raw contents of the image file.
     pub image: Bytes,
-    /// The file's name, kept inside the seal.
+    /// The file name, stored in the sealed payload.
     pub name: String,
     pub work: Work,
 }
 
-/// The operation of a job, with its parameters.
+/// A job's operation and parameters.
 #[derive(Clone, Debug)]
 pub enum Work {
-    /// Seal in this form.
+    /// Seals the image in the given form.
     Seal(SealForm),
-    /// Seal in this form, for an owner and the readers whom the owner names.
+    /// Seals the image for an owner and the owner's recipients.
     SealOwned(SealForm, Ownership),
-    /// Label with these names and quota.
+    /// Labels the image with user names and a quota.
     Label(Label),
-    /// Label with these names and quota. A user signs the request, for nodes that work only for registered users.
+    /// Labels the image with a signed request, for nodes that serve only registered users.
     SignedLabel(Label, Arc<Signer>),
 }
 
 impl Work {
-    /// The operation as it is announced.
+    /// The operation to announce.
     pub const fn operation(&self) -> Operation {
         match self {
             Work::Seal(_) | Work::SealOwned(..) => Operation::Seal,
@@ -71,7 +74,7 @@ impl Work {
         }
     }
 
-    /// The user who signs the request, if any.
+    /// The request signer, if any.
     fn signer(&self) -> Option<&Arc<Signer>> {
         match self {
             Work::SealOwned(_, Ownership { signer, .. }) | Work::SignedLabel(_, signer) => Some(signer),
@@ -80,18 +83,18 @@ impl Work {
     }
 }
 
-/// Who chose the node.
+/// The source of a placement decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlacedBy {
-    /// The coordinator's placement.
+    /// The coordinator assigned the node.
     Coordinator,
-    /// The client chose the least-loaded node itself: no coordinator answered within 100 ms.
+    /// The client picked the least-loaded node because no coordinator responded within 100 ms.
     Client,
 }
 
 impl PlacedBy {
-    /// The name in headers and reports.
+    /// The name used in headers and reports.
     pub const fn as_str(self) -> &'static str {
         match self {
             PlacedBy::Coordinator => "coordinator",
@@ -100,44 +103,44 @@ impl PlacedBy {
     }
 }
 
-/// One attempt of a request, for the report.
+/// The record of a single attempt, for reporting.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// The node that was tried; none if no node answered the announcement.
+    /// The target node, or `None` if no node responded to the announcement.
     pub node: Option<NodeId>,
     pub placed_by: PlacedBy,
-    /// How long the attempt took, announcing included.
+    /// Total duration, including the announcement.
     pub took: Duration,
-    /// The part of `took` until the node was chosen.
+    /// The portion of `took` spent choosing a node.
     pub announce: Duration,
-    /// Why it failed, if it did: `busy`, `timeout`, `connection`, `not_active`, `dropped`, `no_node`, ...
+    /// The error code if the attempt failed: `busy`, `timeout`, `connection`, `not_active`, `dropped`, `no_node`, etc.
     pub failure: Option<String>,
 }
 
-/// The one result of a request.
+/// The result of a successful job.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// The finished PNG.
+    /// The output PNG.
     pub image: Bytes,
-    /// The node that did the job.
+    /// The node that ran the job.
     pub node: NodeId,
-    /// The node's own time from admission to answer.
+    /// Server-side time from admission to response.
     pub job_time: Duration,
-    /// Whether the node answered from its cache of repeated ids, without a second job.
+    /// Whether the response came from the node's idempotency cache.
     pub repeated: bool,
-    /// Every attempt, the successful one last.
+    /// All attempts, ending with the successful one.
     pub attempts: Vec<Attempt>,
 }
 
-/// A request that has no result: refused for good, or not answered before its deadline.
+/// A job that was permanently rejected or exceeded its deadline.
 #[derive(Clone, Debug)]
 pub struct RequestFailed {
     pub id: RequestId,
-    /// Every attempt, in order. There is none if the job itself is invalid.
+    /// All attempts, in order. Empty if the job failed validation.
     pub attempts: Vec<Attempt>,
-    /// Why the last attempt failed.
+    /// The error from the last attempt.
     pub last: AttemptError,
-    /// From the first announcement to giving up.
+    /// Time from the first announcement to the final failure.
     pub took: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! One job from start to end: announced to all nodes, uploaded to one, and tried again until there is a result or the time is up.
+//! The job retry loop: announces to all nodes, uploads to one, and retries until success or the deadline.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::api::cluster::Shared;
 use crate::api::node_state::{Health, KnownNode};
 use crate::api::{AttemptError, Cluster};
 
-/// What one attempt knows about the nodes besides their answers.
+/// The client's view of the nodes during one attempt.
 struct AttemptKnowledge<'a> {
     shared: &'a Shared,
-    /// The node that failed this request's last attempt.
+    /// The node on which the previous attempt failed.
     failed: Option<Index>,
 }
 
@@ -37,10 +37,10 @@ impl Knowledge for AttemptKnowledge<'_> {
 }
 
 impl Cluster {
-    /// Runs one job. The caller gets exactly one result, however many attempts it takes.
+    /// Runs a job, retrying as needed, and returns exactly one result.
     ///
     /// # Errors
-    /// A refusal that no retry would change, or no good answer before the deadline. The error has all attempts.
+    /// Fails on a non-retryable error or when the deadline expires. The error lists all attempts.
     pub async fn run(&self, job: Job) -> Result<Answer, RequestFailed> {
         let settings = &*self.shared.settings;
         let start = now();
@@ -79,7 +79,7 @@ impl Cluster {
             verbose!("request {} attempt {} failed: {error}", job.id, attempts.len() + 1);
             attempt.failure = Some(error.code());
             attempts.push(attempt);
-            // A new cluster takes jobs only after all its nodes have started. The refusal names the missing ones.
+            // A new cluster accepts jobs only after all of its nodes have started. The error lists the missing nodes.
             if error.refusal() == Some(ProblemCode::NoClusterId) {
                 self.shared.tell_once(&error);
             }
@@ -92,7 +92,7 @@ impl Cluster {
         }
     }
 
-    /// Announces the job to all nodes, and waits until it is clear which node gets it, or that no node takes it.
+    /// Announces the job to all nodes and waits for a placement decision.
     async fn announce(
         &self,
         job: &Job,
@@ -106,7 +106,7 @@ impl Cluster {
             operation: job.work.operation(),
             size_bytes: job.image.len() as u64,
         };
-        // Each announcer sends at most two words: that its node is late, and then the answer.
+        // Each announcer sends at most two updates: a late notice, then the response.
         let (words, mut heard) = mpsc::channel(2 * shared.nodes.len());
         for (index, announcer) in self.announcers.iter().enumerate() {
             if shared.nodes[index].health() != Health::Answers {
@@ -131,7 +131,7 @@ impl Cluster {
             match round.verdict(&knowledge, clock) {
                 Verdict::Wait => match timeout(rest, heard.recv()).await {
                     Ok(Some((index, word))) => round.hear(index, word),
-                    // All announcers are done with this request, or the time is up: the next verdict is the last.
+                    // All announcers have finished with this request, so the next decision is final.
                     Ok(None) => round.close(),
                     Err(_) => {}
                 },
@@ -150,13 +150,13 @@ impl Cluster {
         }
     }
 
-    /// Uploads once, within the attempt's time.
+    /// Performs a single upload, bounded by the attempt timeout.
     async fn attempt(&self, job: &Job, index: Index, deadline: Duration) -> Result<Finished, AttemptError> {
         let shared = &*self.shared;
         let start = now();
         let permit = timeout(deadline, shared.uploads.acquire()).await;
         let Ok(Ok(_permit)) = permit else { return Err(AttemptError::Timeout(deadline)) };
-        // One more second for each MiB: over a home connection, the upload takes longer than the work.
+        // Allow one extra second per MiB: on a home connection, the upload takes longer than the job.
         let for_bytes = Duration::from_secs(job.image.len() as u64 >> 20);
         let limit = (shared.attempt_limit() + for_bytes).min(deadline.saturating_sub(now().since(start)));
         let node = &shared.nodes[index];
@@ -169,13 +169,13 @@ impl Cluster {
 }
 
 impl Shared {
-    /// Counts a job for the node now, before the node's own load shows it.
+    /// Counts a job against the node before its reported load includes it.
     fn count(&self, index: Index) {
         self.nodes[index].place(now());
     }
 
-    /// Chooses the least-loaded candidate, and a random one among equals. Counts the job under the same lock, so that concurrent choices
-    /// see one another.
+    /// Picks the least-loaded candidate, breaking ties randomly. The placement is recorded under the same lock, so
+    /// concurrent callers account for each other.
     fn choose(&self, candidates: &[Candidate]) -> Option<Index> {
         let mut generator = self.generator.lock();
         let lowest = least_loaded(candidates, |candidate| self.nodes[candidate.index].uncovered(candidate.asked));
@@ -184,15 +184,16 @@ impl Shared {
         Some(index)
     }
 
-    /// How long an attempt may take now: twice the moving 99th percentile, within bounds.
+    /// The adaptive attempt timeout: twice the moving p99 latency, clamped.
     fn attempt_limit(&self) -> Duration {
         let settings = &self.settings;
         let p99 = self.attempts.lock().p99().unwrap_or_default();
         (2 * p99).min(settings.request_deadline / 2).max(settings.attempt_timeout)
     }
 
-    /// Learns how long attempts take. A timeout at a node that answers announcements counts too: its jobs are slow, and if the limit did
-    /// not grow with them, no job would ever get the time that it needs. A timeout at a silent node says nothing about jobs.
+    /// Records the attempt's latency. Timeouts on a responsive node are included: its jobs are slow, and they could
+    /// never finish unless the timeout grows. Timeouts on an unresponsive node do not reflect job latency and are
+    /// ignored.
     fn observe(&self, result: &Result<Finished, AttemptError>, node: &KnownNode, began: Moment) {
         let is_slow = matches!(result, Err(AttemptError::Timeout(_))) && node.health() == Health::Answers;
         if result.is_ok() || is_slow {

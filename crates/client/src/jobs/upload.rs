@@ -1,4 +1,4 @@
-//! Uploads an image to the chosen node, and reads the finished PNG.
+//! Uploads an image to the chosen node and reads the output PNG.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,31 +14,31 @@ use reqwest::{Client, Url};
 use super::{Job, Work};
 use crate::api::{AttemptError, ClientSettings, Signer, http};
 
-/// Who owns the sealed image, and who may open it.
+/// The owner and access terms of a sealed image.
 #[derive(Clone, Debug)]
 pub struct Ownership {
-    /// The owner.
+    /// The owner's signer.
     pub signer: Arc<Signer>,
-    /// The readers, by name or id, and how many views each one has. If there are none, only the owner can open the image.
+    /// Recipients (by name or ID) and their view quotas. If empty, only the owner can open the image.
     pub to: Vec<(String, u64)>,
-    /// When the rights end.
+    /// When the rights expire.
     pub expires: Option<Date>,
-    /// Whether readers may return leased views.
+    /// Whether recipients may return leased views.
     pub leases_returnable: bool,
     /// The hash of the original image, which the owner signs.
     pub body: BodyHash,
 }
 
-/// The answer to an upload.
+/// A successful upload response.
 pub(super) struct Finished {
     pub image: Bytes,
-    /// The node that did the job, if the answer names it.
+    /// The node that ran the job, if reported.
     pub node: Option<NodeId>,
     pub job_time: Duration,
     pub repeated: bool,
 }
 
-/// Uploads `job` to the node at `url` and reads the finished image.
+/// Uploads `job` to the node at `url` and reads the output image.
 pub(super) async fn upload(
     connections: &Client,
     url: &str,
@@ -64,7 +64,7 @@ pub(super) async fn upload(
     Ok(Finished { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
 }
 
-/// Signs the upload, if a user is to sign it. Each attempt needs a new signature, because nodes accept a signature for only two minutes.
+/// Signs the upload if the job has a signer. Signatures expire after two minutes, so each attempt is signed separately.
 fn signature(url: &Url, job: &Job) -> Option<String> {
     let (signer, body) = match &job.work {
         Work::SealOwned(_, Ownership { signer, body, .. }) => (signer, *body),
@@ -108,7 +108,8 @@ fn seal_pairs(form: SealForm, name: &str) -> Vec<(&'static str, String)> {
     vec![("form", form.to_owned()), ("name", name.to_owned())]
 }
 
-/// Refuses user names that cannot be sent. A label's names are separated by commas, so a name with a comma would arrive as two.
+/// Rejects user names that cannot be encoded. Label names are comma-separated, so a name containing a comma would be
+/// split in two.
 pub(super) fn check(work: &Work) -> Result<(), AttemptError> {
     let (Work::Label(Label { usernames, .. }) | Work::SignedLabel(Label { usernames, .. }, _)) = work else {
         return Ok(());

@@ -1,5 +1,5 @@
-//! What this machine keeps of each picture that a user has locked: its header. With it, the rights can be read and changed even if the file
-//! is elsewhere or gone. A header is no secret: everybody who has the file has it too.
+//! The local catalog of images that a user has sealed. Each entry holds the image's header, which is enough to read and
+//! change its rights if the file is moved or lost. Headers are not secret: every copy of the file contains one.
 
 use std::path::PathBuf;
 
@@ -9,31 +9,31 @@ use serde::{Deserialize, Serialize};
 
 use super::{Identity, KeyStore};
 
-/// The directory of the kept pictures, beside a user's keys.
+/// The subdirectory of the user's key directory that holds the catalog.
 const DIRECTORY: &str = "pictures";
-/// The directory of records that serve only to revoke an image of a share link.
+/// The subdirectory for entries that are retained only to revoke a share link's image.
 const RETIRED_DIRECTORY: &str = "retired";
 
-/// A picture that was locked on this machine.
+/// The record of an image that was sealed on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptPicture {
-    /// The hash of the header, by which the ledger knows the image.
+    /// The header hash, which identifies the image in the ledger.
     pub image: ImageId,
-    /// The name of the original.
+    /// The original file name.
     pub name: String,
-    /// Where the locked file was written; none if it went through a pipe.
+    /// The path of the sealed file, or `None` if it was written to a pipe.
     pub file: Option<PathBuf>,
-    /// The header, in base64.
+    /// The base64-encoded header.
     pub header: String,
-    /// The hash of the original, where it is known. By it, an original that is shared again is recognised.
+    /// The hash of the original, if known. Used to detect that an original is being shared again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<OriginalHash>,
-    /// The link that it was locked for, and whom that is for. Such a picture has no locked file.
+    /// The ID and recipient of the share link that the image was sealed for. Such an image has no sealed file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<(UserId, String)>,
 }
 
-/// The hash of an original picture. It stays on its owner's machine.
+/// The hash of an original image. It never leaves the owner's machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OriginalHash(String);
 
@@ -44,10 +44,7 @@ impl OriginalHash {
 }
 
 impl Identity {
-    /// Keeps a picture that this user has locked, durably. What is known of its original stays known.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Durably saves a catalog entry, preserving any previously recorded hash of the original.
     pub fn keep(&self, picture: &KeptPicture) -> Result<(), SecretsError> {
         let mut picture = picture.clone();
         if picture.original.is_none() {
@@ -57,8 +54,8 @@ impl Identity {
         self.directory.child(DIRECTORY)?.write(&picture.image.to_string(), &text)
     }
 
-    /// Moves an image's record to where commands do not find it, and returns it. The record is not deleted: restoring a backup undoes a
-    /// revocation, and repeating the revocation needs the header.
+    /// Hides an image's entry from commands and returns it. The entry is not deleted, because restoring a backup undoes
+    /// a revocation and revoking again requires the header.
     pub(crate) fn retire_record(&self, image: ImageId) -> Result<Option<KeptPicture>, SecretsError> {
         if let Some(record) = self.picture(image)? {
             self.save_retired_record(&record)?;
@@ -74,28 +71,19 @@ impl Identity {
         self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &text)
     }
 
-    /// Returns all pictures that are kept for this user.
-    ///
-    /// # Errors
-    /// The files cannot be read.
+    /// Returns all of the user's catalog entries.
     pub fn pictures(&self) -> Result<Vec<KeptPicture>, SecretsError> {
         pictures_beginning_with("", &self.directory)
     }
 
-    /// Returns the kept picture with this id, if there is one.
-    ///
-    /// # Errors
-    /// The file cannot be read.
+    /// Returns the catalog entry for `image`, if any.
     pub fn picture(&self, image: ImageId) -> Result<Option<KeptPicture>, SecretsError> {
         Ok(pictures_beginning_with(&image.to_string(), &self.directory)?.pop())
     }
 }
 
 impl KeyStore {
-    /// Returns the kept pictures of all users on this machine whose image ids begin with `beginning`.
-    ///
-    /// # Errors
-    /// The files cannot be read.
+    /// Returns the catalog entries of all local users whose image ID starts with `beginning`.
     pub fn pictures(&self, beginning: &str) -> Result<Vec<KeptPicture>, SecretsError> {
         let mut found = Vec::new();
         for cluster in directories_in(&self.0)? {
@@ -121,7 +109,7 @@ fn pictures_beginning_with(beginning: &str, of_user: &SecretDirectory) -> Result
     let mut found = Vec::new();
     for name in directory.names()?.iter().filter(|name| name.starts_with(beginning)) {
         let text = read_secret(&directory.path(name))?;
-        // Files that a crash left incomplete, or that another program put there, are skipped.
+        // Skip files left incomplete by a crash or written by other programs.
         found.extend(serde_json::from_str(&text).ok());
     }
     Ok(found)

@@ -1,7 +1,7 @@
-//! The clusters that this machine has joined: where their nodes are, and the certificates of their authorities. So later calls need neither
-//! addresses nor files, and go on when a node is away.
+//! Records of the clusters that this machine has joined: node addresses and CA certificates. Later commands need no
+//! addresses or certificate files, and can fail over when a node is unreachable.
 //!
-//! Only clusters that speak TLS are kept, because one that does not is on this machine, and found without help.
+//! Only TLS clusters are recorded. A plaintext cluster is always local and is discovered automatically.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,15 @@ use image_cloud_base::protocol::sharing::ClusterIdentity;
 use super::KeyStore;
 use crate::api::Cluster;
 
-/// How the files end. They lie beside the directories with the keys for the same clusters.
+/// The suffix of cluster records, which are stored next to each cluster's key directory.
 const ENDING: &str = ".json";
 
-/// Returns the only cluster that was joined, if there is one. Clusters with a common address count as one: a server was set up anew, or two
-/// networks use the same private addresses. Then the cluster that answers there is meant, whichever authority it has.
+/// Checks that the records refer to at most one cluster. Records that share an address count as one cluster, because
+/// the server was reinstalled or two networks use the same private addresses. The cluster that responds at that address
+/// is then used, whichever of the CAs it has.
 ///
 /// # Errors
-/// There are several, and these are they.
+/// Returns all records if they refer to several clusters.
 pub fn only_one(clusters: Vec<JoinedCluster>) -> Result<Vec<JoinedCluster>, Vec<JoinedCluster>> {
     let first: BTreeSet<&String> = clusters.iter().take(1).flat_map(|cluster| &cluster.nodes).collect();
     let is_one = clusters.iter().all(|cluster| cluster.nodes.iter().any(|node| first.contains(node)));
@@ -28,43 +29,35 @@ pub fn only_one(clusters: Vec<JoinedCluster>) -> Result<Vec<JoinedCluster>, Vec<
 
 impl KeyStore {
     /// Returns the clusters that this machine has joined.
-    ///
-    /// # Errors
-    /// The files cannot be read.
     pub fn clusters(&self) -> Result<Vec<JoinedCluster>, SecretsError> {
         let mut clusters = Vec::new();
         for name in self.0.names()?.iter().filter(|name| name.ends_with(ENDING)) {
-            // Files that another program put there are skipped.
+            // Skip files written by other programs.
             clusters.extend(serde_json::from_str::<JoinedCluster>(&read_secret(&self.0.path(name))?).ok());
         }
         clusters.retain(|cluster| !cluster.nodes.is_empty());
         Ok(clusters)
     }
 
-    /// Returns how this machine reaches a cluster, if it has joined that.
-    ///
-    /// # Errors
-    /// The files cannot be read.
+    /// Returns the connection details for `cluster`, if this machine has joined it.
     pub fn joined(&self, cluster: ClusterId) -> Result<Option<JoinedCluster>, SecretsError> {
         Ok(self.clusters()?.into_iter().find(|known| known.cluster == cluster))
     }
 
-    /// Keeps what is known of a cluster that has just answered with `about`, durably.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Durably records the connection details of a cluster that has just responded with `about`.
     pub fn remember(&self, cluster: &Cluster, about: &ClusterIdentity) -> Result<(), SecretsError> {
         let settings = &cluster.shared.settings;
         let has_tls = |url: &String| url.starts_with("https:");
         let Some(answered) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
         let mut nodes: Vec<String> = about.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
-        // Who calls by another way than the members, for example through a proxy, does not reach them at their own addresses.
+        // A client that connects indirectly, e.g. through a proxy, cannot reach the members at their advertised
+        // addresses.
         if !nodes.contains(&answered) {
             nodes = settings.nodes.iter().map(|node| node.url.clone()).filter(has_tls).collect();
         }
         let known = self.joined(about.cluster_id)?;
         let mut authorities = settings.credentials.authorities.clone();
-        // The call may have trusted the authorities of other clusters as well.
+        // The request may also have trusted the CAs of other clusters.
         if let Some(known) = known.as_ref().map(JoinedCluster::authorities)
             && known.iter().any(|authority| authorities.contains(authority))
         {
@@ -74,7 +67,7 @@ impl KeyStore {
         if known.as_ref() == Some(&now) { Ok(()) } else { self.keep(&now) }
     }
 
-    /// Keeps how this machine reaches a cluster, durably.
+    /// Durably saves a cluster's connection details.
     pub(super) fn keep(&self, joined: &JoinedCluster) -> Result<(), SecretsError> {
         let text = serde_json::to_string(joined).expect("texts are JSON");
         let _lock = self.0.lock()?;

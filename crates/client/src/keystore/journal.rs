@@ -1,5 +1,6 @@
-//! The journal of requests that have no answer yet. The id of a view is on disk before the view is asked for, and stays there until the
-//! picture is on disk too. So after a crash or a lost answer, the same request is sent again and costs nothing more.
+//! A write-ahead journal of pending requests. A view's request ID is persisted before the request is sent and removed
+//! only once the image is on disk. After a crash or a lost response, the client resends the same ID, so the view is not
+//! charged twice.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -11,21 +12,21 @@ use serde::{Deserialize, Serialize};
 
 use super::Identity;
 
-/// The longest entry that is read, in bytes.
+/// The maximum number of bytes read from an entry.
 const ENTRY_LIMIT: u64 = 4096;
 
-/// An entry of the journal. As long as it is held, its lock keeps other processes of this user from sending the same request.
+/// A journal entry. Its file lock prevents the user's other processes from sending the same request.
 #[derive(Debug)]
 pub struct JournalEntry {
     directory: SecretDirectory,
     name: String,
-    /// The id of the request.
+    /// The request ID.
     pub id: RequestId,
     /// The requested action.
     pub action: ImageAction,
     /// Whether the request may have been sent before.
     pub is_repeated: bool,
-    /// Holds the lock.
+    /// Holds the file lock.
     _file: File,
 }
 
@@ -36,11 +37,8 @@ struct Entry {
 }
 
 impl JournalEntry {
-    /// Takes the entry for this action on the image: an unfinished one if there is one, else a new one with the id `fresh`, which is
-    /// durable when this returns. The action of an unfinished entry may have other numbers than `action`.
-    ///
-    /// # Errors
-    /// The journal cannot be used.
+    /// Locks and returns the pending entry for this action on `image`, or durably creates one with the ID `fresh`. A
+    /// pending entry's action may have different parameters than `action`.
     pub fn take(
         identity: &Identity,
         image: ImageId,
@@ -54,7 +52,7 @@ impl JournalEntry {
         };
         let mut file = directory.open_locked(&name)?;
         let unusable = |source| SecretsError::Unusable { path: directory.path(&name), source };
-        // An incomplete entry was never used: entries are written before anything is sent. So it is replaced.
+        // Entries are written before the request is sent, so a torn entry was never used and can be overwritten.
         if let Some(Entry { id, action }) = read(&mut file).map_err(unusable)? {
             return Ok(JournalEntry { directory, name, id, action, is_repeated: true, _file: file });
         }
@@ -70,19 +68,13 @@ impl JournalEntry {
         Ok(JournalEntry { directory, name, id: fresh, action, is_repeated: false, _file: file })
     }
 
-    /// Whether a view of the image was asked for, and its picture was not seen or saved since.
-    ///
-    /// # Errors
-    /// The journal cannot be used.
+    /// Whether a view of `image` was requested but the image has not been displayed or saved yet.
     pub fn is_view_open(identity: &Identity, image: ImageId) -> Result<bool, SecretsError> {
         let directory = identity.directory.child("journal")?;
         Ok(std::fs::metadata(directory.path(&image.to_string())).is_ok_and(|entry| entry.len() > 0))
     }
 
-    /// Removes the entry. Call this when the request is completed or refused.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Removes the entry. Call this once the request has completed or been rejected.
     pub fn close(self) -> Result<(), SecretsError> {
         self.directory.remove(&self.name)
     }

@@ -1,6 +1,6 @@
-//! Leased views: paid in advance, to be spent where no node can be reached. The leases of each image are in one file, encrypted to the
-//! user's own keys. This stops accidents and thieves, but not the user: with a copy of the file and the clock turned back, a view can be
-//! spent twice.
+//! Local storage for leases: views reserved for offline use. Each image's leases are stored in one file, sealed to the
+//! user's keys. This protects against accidents and theft, but not against the user, who can double-spend a view by
+//! restoring the file and turning back the clock.
 
 use std::fs::File;
 
@@ -18,13 +18,13 @@ use thiserror::Error;
 
 use super::Identity;
 
-/// The leases of one user.
+/// One user's leases on disk.
 pub struct LeaseStore<'a> {
     directory: SecretDirectory,
     identity: &'a Identity,
 }
 
-/// Why a lease cannot be used.
+/// An error from using a lease.
 #[derive(Debug, Error)]
 pub enum LeaseError {
     #[error(transparent)]
@@ -37,7 +37,7 @@ pub enum LeaseError {
     None,
     #[error("the lease ended at {}: lease anew, or view where a node is reached", local_date(.until.0))]
     Expired { until: Date },
-    /// Another program has replaced the keys that this one has loaded.
+    /// Another process replaced the keys after they were loaded.
     #[error("the keys of {name} were changed meanwhile: call once more")]
     KeysReplaced { name: String },
     #[error("all leased views of this image are spent: lease more, or view where a node is reached")]
@@ -46,43 +46,40 @@ pub enum LeaseError {
     NotSoMany { left: u64, asked: u64 },
 }
 
-/// One lease.
+/// A set of views reserved for offline use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The id of the request that made the lease.
+    /// The ID of the request that created the lease.
     pub id: RequestId,
-    /// How many views were leased.
+    /// The number of views leased.
     pub views: u64,
-    /// How many are left.
+    /// The number of views remaining.
     pub left: u64,
-    /// Until when the lease may be used.
+    /// The expiration time.
     pub until: Date,
-    /// An unfinished return: the id of its request, and the number of views.
+    /// The request ID and view count of a pending return.
     pub returning: Option<(RequestId, u64)>,
 }
 
 /// The leases of one image.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLeases {
-    /// The key that opens the image, and what else a view releases.
+    /// The image key and the other data released by a view.
     pub released: Released,
     /// The leases, oldest first.
     pub leases: Vec<Lease>,
 }
 
 impl<'a> LeaseStore<'a> {
-    /// Opens the leases of this user.
+    /// Opens the user's lease store.
     ///
     /// # Errors
-    /// The directory cannot be created, or other accounts have access to it.
+    /// Fails if the directory cannot be created or is accessible to other accounts.
     pub fn of(identity: &'a Identity) -> Result<LeaseStore<'a>, SecretsError> {
         Ok(LeaseStore { directory: identity.directory.child("leases")?, identity })
     }
 
-    /// Stores a lease. If it is stored already, it stays as it is.
-    ///
-    /// # Errors
-    /// [`LeaseError`].
+    /// Stores a lease. Does nothing if it is already stored.
     pub fn add(&self, image: ImageId, released: Released, lease: Lease) -> Result<(), LeaseError> {
         let _lock = self.directory.lock()?;
         let mut leased = self.read(image)?.unwrap_or(StoredLeases { released, leases: Vec::new() });
@@ -94,19 +91,13 @@ impl<'a> LeaseStore<'a> {
     }
 
     /// Returns the leases of an image.
-    ///
-    /// # Errors
-    /// [`LeaseError`].
     pub fn get(&self, image: ImageId) -> Result<Option<StoredLeases>, LeaseError> {
         let _lock = self.directory.lock()?;
         self.read(image)
     }
 
-    /// Calls `use_it` with the key, and spends a leased view if that succeeds. The view is spent on disk when this returns. Also returns
-    /// how many views are left.
-    ///
-    /// # Errors
-    /// [`LeaseError`], or the error of `use_it`.
+    /// Calls `use_it` with the key and, if it succeeds, durably spends one leased view. Returns its output and the
+    /// number of views remaining.
     pub fn spend<T, E: From<LeaseError>>(
         &self,
         image: ImageId,
@@ -124,11 +115,8 @@ impl<'a> LeaseStore<'a> {
         Ok((used, leased.leases.iter().filter(is_valid).map(|lease| lease.left).sum()))
     }
 
-    /// Takes views out of a lease durably, in order to return them to the cluster. Returns the lease, the id for the request, and the
-    /// number of views. An unfinished return continues with its own id and number.
-    ///
-    /// # Errors
-    /// [`LeaseError`].
+    /// Durably removes views from a lease before they are returned to the cluster. Returns the lease, the request ID
+    /// and the view count. A pending return is resumed with its original ID and count.
     pub fn begin_return(
         &self,
         image: ImageId,
@@ -155,10 +143,8 @@ impl<'a> LeaseStore<'a> {
         Ok((lease, fresh, views))
     }
 
-    /// Ends a return. If `is_done`, the cluster has the views. Otherwise it has refused them, and they are put back into the lease.
-    ///
-    /// # Errors
-    /// [`LeaseError`].
+    /// Completes a return. Unless `is_done` is set, the cluster rejected the return and the views are restored to the
+    /// lease.
     pub fn end_return(&self, image: ImageId, request: RequestId, is_done: bool) -> Result<(), LeaseError> {
         let _lock = self.directory.lock()?;
         let Some(mut leased) = self.read(image)? else { return Ok(()) };
@@ -172,15 +158,15 @@ impl<'a> LeaseStore<'a> {
         self.write(image, &leased)
     }
 
-    /// Encrypts all leases to another key of the same user. Returns the lock of the store: until it is dropped, no program can write a
-    /// lease for the old key.
+    /// Reseals all leases to the user's new key. Returns the store's file lock, which prevents other processes from
+    /// writing a lease under the old key.
     pub(super) fn seal_anew(&self, to: &PublicKey) -> Result<File, LeaseError> {
         let lock = self.directory.lock()?;
         for image in self.directory.names()?.iter().filter_map(|name| name.parse().ok()) {
             match self.read(image) {
                 Ok(Some(leased)) => self.write_to(image, &leased, to)?,
                 Ok(None) => {}
-                // An unreadable lease is useless already, and must not stop a user whose keys are in danger.
+                // An unreadable lease is already unusable and must not block the rotation of compromised keys.
                 Err(error @ LeaseError::Unreadable { .. }) => log::warn!("{error}"),
                 Err(error) => return Err(error),
             }
@@ -206,7 +192,7 @@ impl<'a> LeaseStore<'a> {
         leased.map(Some).ok_or(LeaseError::Unreadable { image })
     }
 
-    /// Fails if another program has replaced the user's keys.
+    /// Fails if another process has replaced the user's keys.
     fn check_keys(&self) -> Result<(), LeaseError> {
         if self.identity.is_present()? {
             return Ok(());
@@ -227,7 +213,7 @@ impl<'a> LeaseStore<'a> {
     }
 }
 
-/// Returns the index of the lease to spend from: of the valid leases with views left, the one that ends first.
+/// Returns the index of the earliest-expiring valid lease that has views left.
 fn lease_to_spend(leases: &[Lease], now: Date) -> Result<usize, LeaseError> {
     let with_views = || leases.iter().enumerate().filter(|(_, lease)| lease.left > 0);
     let valid = with_views().filter(|(_, lease)| lease.until > now).min_by_key(|(_, lease)| lease.until);

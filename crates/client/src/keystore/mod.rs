@@ -1,10 +1,10 @@
-//! The keys of users on this machine. Each user has a directory `CLUSTER/NAME/` with the keys (`identity.toml`), the journal of requests
-//! that have no answer yet, the leases, the headers of the pictures that the user has locked, albums and previews. Beside the directory of a cluster on other
-//! machines, `CLUSTER.json` says how to reach it.
+//! The local key store. Each user has a directory `CLUSTER/NAME/` that holds the keys (`identity.toml`), the journal of
+//! pending requests, leases, the catalog of sealed images, albums and previews. For a remote cluster, `CLUSTER.json`
+//! holds the connection details.
 //!
-//! New keys are on disk before they are sent to the cluster, under a temporary name (`registering.toml`, `rotating.toml`). They get their
-//! final name when the cluster has them. So no crash leaves a user without keys. If there are two sets of keys, the cluster says which one
-//! counts.
+//! New keys are written under a temporary name (`registering.toml`, `rotating.toml`) before they are sent to the
+//! cluster, and renamed once the cluster has accepted them. A crash therefore never leaves a user without keys. If two
+//! sets of keys exist, the cluster determines which is current.
 
 mod catalog;
 mod clusters;
@@ -33,18 +33,18 @@ use crate::api::Signer;
 const IDENTITY: &str = "identity.toml";
 const REGISTERING: &str = "registering.toml";
 const ROTATING: &str = "rotating.toml";
-/// How the files of replaced keys begin, and how many of them are read.
+/// The file name prefix of replaced keys, and the maximum number that are loaded.
 const REPLACED: &str = "replaced-";
 const MOST_REPLACED: usize = 8;
 
-/// How many digits of the cluster id are in the name of its directory.
+/// The number of cluster ID digits in a directory name.
 const CLUSTER_DIGITS: usize = 16;
 
-/// The keys of all cluster users that belong to one account of this machine.
+/// The keys of all cluster users under one OS account.
 #[derive(Debug)]
 pub struct KeyStore(SecretDirectory);
 
-/// Asks for the passphrase of somebody's keys.
+/// A callback that prompts for the named user's passphrase.
 pub type AskPassphrase<'a> = &'a dyn Fn(&str) -> Result<Passphrase, SecretsError>;
 
 /// One user's keys.
@@ -55,16 +55,16 @@ pub struct Identity {
     signer: Signer,
     passphrase: Option<Passphrase>,
     next: Option<UserSecret>,
-    /// The keys that were replaced, the newest first. They open what was encrypted to them, and count again in a cluster that goes on from an
-    /// older backup. They are read when they are needed, because a passphrase takes time.
+    /// Replaced keys, newest first. They unseal older data, and become current again if the cluster is restored from an
+    /// older backup. Loaded lazily because passphrase key derivation is slow.
     replaced: OnceLock<Vec<UserSecret>>,
 }
 
 impl KeyStore {
-    /// Opens the store in `directory`, which is created if it does not exist.
+    /// Opens the store in `directory`, creating it if necessary.
     ///
     /// # Errors
-    /// The directory cannot be created, or other accounts have access to it.
+    /// Fails if the directory cannot be created or is accessible to other accounts.
     pub fn open(directory: &Path) -> Result<KeyStore, SecretsError> {
         Ok(KeyStore(SecretDirectory::create(directory)?))
     }
@@ -74,16 +74,16 @@ impl KeyStore {
     }
 
     fn directory(&self, cluster: ClusterId, name: &str) -> Result<SecretDirectory, SecretsError> {
-        // A user name like ".." must not lead to another directory.
+        // Prevent path traversal through user names such as "..".
         let is_dots = name.chars().all(|letter| letter == '.');
         let name = if is_dots { format!("dots-{}", name.len()) } else { name.replace('/', "_") };
         self.0.child(&KeyStore::cluster_name(cluster))?.child(&name)
     }
 
-    /// Returns the names of the users who have keys for this cluster.
+    /// Returns the names of the users who have keys for `cluster`.
     ///
     /// # Errors
-    /// The store cannot be read, or other accounts have access to it.
+    /// Fails if the store cannot be read or is accessible to other accounts.
     pub fn names(&self, cluster: ClusterId) -> Result<Vec<String>, SecretsError> {
         let name = KeyStore::cluster_name(cluster);
         if !self.0.has(&name) {
@@ -100,10 +100,10 @@ impl KeyStore {
         Ok(names)
     }
 
-    /// Loads the keys of a user, and the new keys of an unfinished rotation if there is one.
+    /// Loads a user's keys, including the new keys of a pending rotation.
     ///
     /// # Errors
-    /// There are none, they cannot be read, or the passphrase is wrong.
+    /// Fails if the keys are missing or unreadable, or if the passphrase is wrong.
     pub fn load(&self, cluster: ClusterId, name: &str, ask: AskPassphrase<'_>) -> Result<Identity, SecretsError> {
         let directory = self.directory(cluster, name)?;
         let file = read_file(&directory.path(IDENTITY))?;
@@ -114,10 +114,10 @@ impl KeyStore {
         Ok(identity)
     }
 
-    /// Returns keys for a new user: those of an unfinished registration, else new ones. They are on disk when this returns.
+    /// Generates and persists keys for a new user, or reuses those of a pending registration.
     ///
     /// # Errors
-    /// There are keys of that name already; else as [`load`](KeyStore::load).
+    /// Fails if keys already exist for `name`. See also [`load`](KeyStore::load).
     pub fn prepare(
         &self,
         cluster: ClusterId,
@@ -149,10 +149,10 @@ impl KeyStore {
         Ok(Identity { directory, file, signer, passphrase, next: None, replaced })
     }
 
-    /// Imports keys that were exported elsewhere.
+    /// Imports an exported key file.
     ///
     /// # Errors
-    /// The file holds no keys, or there are keys of that name already.
+    /// Fails if the file contains no keys, or if keys already exist for that name.
     pub fn import(&self, path: &Path) -> Result<IdentityFile, SecretsError> {
         let mut file = read_file(path)?;
         if image_cloud_base::protocol::user::check_name(&file.name).is_err() {
@@ -195,38 +195,38 @@ impl Identity {
         self.signer.user
     }
 
-    /// The user's name, as it was registered.
+    /// The user's registered name.
     pub fn name(&self) -> &str {
         &self.file.name
     }
 
-    /// The file as it lies on disk, for a copy elsewhere.
+    /// The key file as stored on disk, for export.
     pub fn file(&self) -> &IdentityFile {
         &self.file
     }
 
-    /// The new public keys of an unfinished rotation.
+    /// The new public keys of a pending rotation.
     pub fn next(&self) -> Option<UserKeys> {
         self.next.as_ref().map(UserSecret::public)
     }
 
-    /// The same user, who signs with the new keys of an unfinished rotation.
+    /// A signer that uses the new keys of a pending rotation.
     pub fn next_signer(&self) -> Option<Signer> {
         Some(Signer::new(self.signer.cluster, self.signer.user, self.next.clone()?))
     }
 
-    /// Whether the keys on disk are still these. Another program may have replaced them.
+    /// Whether the keys on disk still match the loaded keys. Another process may have replaced them.
     pub(super) fn is_present(&self) -> Result<bool, SecretsError> {
         Ok(read_file(&self.directory.path(IDENTITY))? == self.file)
     }
 
-    /// The keys to which something for this user may be encrypted: the present ones, those of an unfinished rotation, and the earlier ones.
+    /// Returns every key that the user's data may be sealed to: current, pending and replaced.
     pub fn secrets(&self) -> impl Iterator<Item = &UserSecret> {
         let earlier = iter::once_with(|| self.replaced()).flatten();
         iter::once(self.signer.secret()).chain(&self.next).chain(earlier)
     }
 
-    /// The files of the keys that were replaced, the newest first.
+    /// Returns the file names of the replaced keys, newest first.
     fn replaced_files(&self) -> Vec<String> {
         let mut names = self.directory.names().unwrap_or_default();
         names.retain(|name| name.starts_with(REPLACED) && name.ends_with(".toml"));
@@ -234,12 +234,12 @@ impl Identity {
         names
     }
 
-    /// Whether there are earlier keys. This reads none of them.
+    /// Whether replaced keys exist. Does not load them.
     pub fn has_replaced(&self) -> bool {
         !self.replaced_files().is_empty()
     }
 
-    /// The keys that were replaced, the newest first.
+    /// Returns the replaced keys, newest first.
     pub fn replaced(&self) -> &[UserSecret] {
         self.replaced.get_or_init(|| {
             let names = self.replaced_files();
@@ -251,22 +251,22 @@ impl Identity {
         })
     }
 
-    /// Signs with earlier keys from now on, because they are those that the cluster knows.
+    /// Switches to signing with a replaced key, for when that is the key the cluster has on record.
     pub fn go_back_to(&mut self, secret: UserSecret) {
         self.signer = Signer::new(self.signer.cluster, self.signer.user, secret);
     }
 
-    /// Gives new keys their final name. Call this when the cluster has registered them, with the user whose keys they are.
+    /// Commits the new keys under their final name. Call this once the cluster has registered them for `user`.
     ///
     /// # Errors
-    /// The system refuses, or another program has stored keys of that name.
+    /// Fails on an I/O error, or if another process has stored keys under that name.
     pub fn finish_registration(&mut self, user: UserId) -> Result<(), SecretsError> {
         let _lock = self.directory.lock()?;
         if self.directory.has(IDENTITY) {
             return Err(SecretsError::KeysExist { path: self.directory.path(IDENTITY) });
         }
         if user != self.user() {
-            // Somebody with new keys for an old name is still that user.
+            // New keys for an existing name keep the original user ID.
             let (cluster, secret) = (self.signer.cluster, self.signer.secret().clone());
             let bytes = zeroize::Zeroizing::new(secret.to_bytes());
             self.file = IdentityFile::new(cluster, user, &self.file.name, &bytes, self.passphrase.as_ref())?;
@@ -276,19 +276,13 @@ impl Identity {
         self.directory.rename(REGISTERING, IDENTITY)
     }
 
-    /// Deletes new keys. Call this when the cluster will never register the user.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Deletes the new keys. Call this if registration was permanently rejected.
     pub fn abandon_registration(&self) -> Result<(), SecretsError> {
         self.directory.remove(REGISTERING)
     }
 
-    /// Returns new keys, which are on disk beside the present ones. Those of an unfinished rotation are used again, because the cluster may
-    /// have them already.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Generates new keys and persists them next to the current ones. The keys of a pending rotation are reused because
+    /// the cluster may already have accepted them.
     pub fn prepare_rotation(&mut self) -> Result<UserKeys, SecretsError> {
         if let Some(next) = self.next() {
             return Ok(next);
@@ -307,14 +301,15 @@ impl Identity {
         Ok(keys)
     }
 
-    /// Replaces the old keys by the new ones, and encrypts the leases anew. Call this when the cluster has the new keys.
+    /// Replaces the current keys with the new ones and reseals the leases. Call this once the cluster has accepted the
+    /// new keys.
     ///
     /// # Errors
-    /// The system refuses, or a lease cannot be read.
+    /// Fails on an I/O error or if a lease cannot be read.
     pub fn finish_rotation(&mut self) -> Result<(), LeaseError> {
         let Some(next) = self.next.clone() else { return Ok(()) };
         let _lock = self.directory.lock()?;
-        // Another program may have finished this rotation, and begun the next one.
+        // Another process may have finished this rotation and started the next one.
         let replaced = || LeaseError::KeysReplaced { name: self.file.name.clone() };
         if !self.is_present()? || !self.directory.has(ROTATING) {
             return Err(replaced());
@@ -324,7 +319,7 @@ impl Identity {
             return Err(replaced());
         }
         let _leases = LeaseStore::of(self)?.seal_anew(&next.public().agreement)?;
-        // The old keys stay: what was encrypted to them opens with nothing else. The name sorts by time.
+        // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
         self.directory.write(&format!("{REPLACED}{:015}.toml", unix_millis()), &self.file.text())?;
         self.directory.rename(ROTATING, IDENTITY)?;
         self.signer = Signer::new(file.cluster, file.user, next);

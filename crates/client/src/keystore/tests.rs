@@ -78,7 +78,7 @@ fn an_interrupted_rotation_keeps_both_keys_and_ends_with_the_new_ones() {
     let new = alice.prepare_rotation().unwrap();
     assert_ne!(old, new);
 
-    // The process dies here, and it is unknown whether the cluster has the new keys.
+    // Simulate a crash at a point where the cluster may or may not have the new keys.
     let mut alice = store.load(CLUSTER, "alice", &no_passphrase).unwrap();
     assert_eq!((alice.signer().keys(), alice.next()), (old, Some(new)));
     assert_eq!(alice.prepare_rotation().unwrap(), new, "the new keys are used again");
@@ -97,7 +97,7 @@ fn a_passphrase_is_asked_for_and_kept_by_rotations() {
     let passphrase = Passphrase("correct horse".into());
     let ask = |_: &str| Ok(Passphrase("correct horse".into()));
     let mut alice = store.prepare(CLUSTER, "alice", Some(&passphrase), &no_passphrase).unwrap();
-    // Somebody else with this name had lost all keys: the new ones are for the same user.
+    // After a key reset, new keys are registered under the existing user ID.
     let user = UserId([9; 32]);
     alice.finish_registration(user).unwrap();
     let wrong = store.load(CLUSTER, "alice", &|_| Ok(Passphrase("wrong".into()))).unwrap_err();
@@ -140,7 +140,7 @@ fn a_view_without_an_answer_is_asked_for_with_the_same_id_until_it_is_complete()
     assert_eq!((third.id, third.is_repeated), (RequestId([3; 16]), false));
     drop(third);
 
-    // A crash while the entry was written: no request was sent with it.
+    // Simulate a torn write. No request was sent with the partial entry.
     let entry = directory.path().join(format!("keys/abababababababab/bob/journal/{IMAGE}"));
     let text = fs::read_to_string(&entry).unwrap();
     for cut in 0..text.len() {
@@ -179,7 +179,7 @@ fn spend(store: &LeaseStore<'_>, now: u64) -> Result<u64, LeaseError> {
     store.spend(IMAGE, Date(now), |released| Ok::<_, LeaseError>(released.data_key)).map(|(_, left)| left)
 }
 
-/// A program that still has the old keys must not seal anything to them: nobody could open it.
+/// A process that still holds the old keys must not seal to them, or the data would be unreadable.
 #[test]
 fn nothing_is_sealed_to_keys_that_were_replaced_meanwhile() {
     let (_directory, store) = store();

@@ -1,4 +1,4 @@
-//! Describes elections and events for people who do not know the source: **pure**.
+//! Pure formatting of elections and events as user-facing sentences.
 
 use image_cloud_base::id::{Load, NodeId};
 use image_cloud_base::protocol::election::{Cause, ElectionResult, Standing};
@@ -7,13 +7,14 @@ use image_cloud_base::protocol::network_faults::{self, LinkFault};
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 use image_cloud_base::units::format::listed;
 
-/// One sentence that says which node leads, since which term, and why.
+/// Describes in one sentence which node became coordinator, in which term, and why.
 pub fn who_leads(result: &ElectionResult) -> String {
     let Leadership { term, node } = result.coordinator;
     format!("Node {node} leads since term {term}{}.", why_it_leads(result))
 }
 
-/// Why there was an election, and why this node won it. The text continues a sentence like "Node 3 leads since term 4".
+/// Describes the cause of the election and why the winner won. The text continues a sentence such as "Node 3 became
+/// coordinator in term 4".
 pub fn why_it_leads(result: &ElectionResult) -> String {
     let ElectionResult { coordinator, vacancy, cause, .. } = result;
     if !cause.is_hand_over() && vacancy.is_some_and(|vacancy| vacancy.node == coordinator.node) {
@@ -24,7 +25,7 @@ pub fn why_it_leads(result: &ElectionResult) -> String {
     format!(", because {}{merit}", occasion(*cause, &before))
 }
 
-/// How the election went: who called it, how many voted for the winner, and how long it took.
+/// Describes the election's initiator, vote count and duration.
 pub fn how_elected(result: &ElectionResult) -> String {
     let called = match (result.caller, result.cause.is_hand_over()) {
         (Some(caller), false) => format!("Node {caller} called the election"),
@@ -38,7 +39,7 @@ pub fn how_elected(result: &ElectionResult) -> String {
     format!("{called}; {votes}it took {}.", milliseconds(result.took_micros))
 }
 
-/// `144 ms`, or `1.3 s`.
+/// Formats a duration, e.g. `144 ms` or `1.3 s`.
 fn milliseconds(micros: u64) -> String {
     match micros {
         0..10_000 => format!("{:.1} ms", micros as f64 / 1000.0),
@@ -47,7 +48,7 @@ fn milliseconds(micros: u64) -> String {
     }
 }
 
-/// Why there was an election: what happened to the previous leader, whom `before` names.
+/// Describes the cause of an election. `before` names the previous coordinator.
 pub fn occasion(cause: Cause, before: &str) -> String {
     match cause {
         Cause::FirstStart => "the cluster began".to_owned(),
@@ -64,7 +65,7 @@ pub fn occasion(cause: Cause, before: &str) -> String {
     }
 }
 
-/// Why this node won, and not another one that could lead.
+/// Describes why the winner beat the other eligible nodes.
 pub fn merit(result: &ElectionResult) -> Option<String> {
     let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
     let gone = result.vacancy.map(|vacancy| vacancy.node).filter(|_| !result.cause.is_hand_over());
@@ -83,7 +84,7 @@ pub fn merit(result: &ElectionResult) -> Option<String> {
         std::cmp::Ordering::Equal => format!("was the first of those with the lowest load, {least}"),
         std::cmp::Ordering::Greater => {
             let is_behind = |standing: &Standing| standing.load < winner.load && standing.last_log < winner.last_log;
-            // The standings are in rank order, in which a configured preference comes before the load.
+            // Standings are sorted by rank, in which a configured preference outranks load.
             let is_first = result.standings.iter().find(|standing| *standing == winner || could_lead(standing));
             match (others().any(is_behind), is_first == Some(winner)) {
                 (true, _) => "had all the data, which a less loaded node lacked".to_owned(),
@@ -94,7 +95,7 @@ pub fn merit(result: &ElectionResult) -> Option<String> {
     })
 }
 
-/// An event in one sentence; none for events that only matter to developers.
+/// Describes an event in one sentence. Returns `None` for events of interest only to developers.
 pub fn told(event: &Event) -> Option<String> {
     let node = event.node;
     match &event.what {
@@ -107,7 +108,7 @@ pub fn told(event: &Event) -> Option<String> {
             (_, NodeState::Stopping) => Some(format!("Node {node} stops: {why}.")),
         },
         EventKind::LinkFaults { faults } if faults.is_empty() => Some("All links work again.".to_owned()),
-        // Both ends of a link report its faults. Use only the report of the node with the lower id.
+        // Both ends of a network link report its faults, so use only the report from the lower node ID.
         EventKind::LinkFaults { faults } => {
             let own: Vec<LinkFault> = faults.iter().filter(|fault| fault.peer > node).copied().collect();
             (!own.is_empty()).then(|| format!("Node {node}: {}.", network_faults::in_words(&own)))
@@ -127,7 +128,7 @@ pub fn told(event: &Event) -> Option<String> {
     }
 }
 
-/// `node 1`, `nodes 1 and 2`, `nodes 1, 2 and 3`.
+/// Formats a node list: `node 1`, `nodes 1 and 2`, `nodes 1, 2 and 3`.
 pub fn nodes(ids: &[NodeId]) -> String {
     match ids {
         [] => "no node".to_owned(),

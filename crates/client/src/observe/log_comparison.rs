@@ -1,4 +1,4 @@
-//! The logs of several nodes, entry by entry, side by side: **pure**.
+//! Pure side-by-side comparison of several nodes' Raft logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,31 +6,31 @@ use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::log_tail::LogEnd;
 use serde::Serialize;
 
-/// The last entries of some nodes' logs.
+/// The log tails of several nodes, merged into one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LogTable {
-    /// The nodes that were asked and answered.
+    /// The nodes that responded.
     pub nodes: Vec<NodeId>,
     pub entries: Vec<LogRow>,
 }
 
-/// An entry, and which nodes have it.
+/// A log entry and its status on each node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LogRow {
-    /// Its number, from 1. Two rows may have the same number, in different terms: a majority will keep one of them.
+    /// The 1-based log index. Conflicting entries share an index but differ in term; only one of them can be committed.
     pub entry: u64,
     pub term: Term,
     pub does: String,
     pub nodes: BTreeMap<NodeId, Held>,
 }
 
-/// What a node knows of an entry.
+/// The status of an entry on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Held {
-    /// The node has the entry, and knows that a majority has it.
+    /// The entry is in the node's log and known to be committed.
     Committed,
-    /// The node has the entry, and does not know of a majority.
+    /// The entry is in the node's log but not known to be committed.
     Written,
     Missing,
 }
@@ -46,7 +46,7 @@ impl Held {
 }
 
 impl LogTable {
-    /// Puts the entries of all nodes in order, and keeps the last ones.
+    /// Merges the log tails in order and retains the last entries.
     pub fn of(ends: &[LogEnd], last: usize) -> LogTable {
         let told = ends.iter().flat_map(|end| &end.entries);
         let rows: BTreeSet<(u64, Term, &str)> = told.map(|told| (told.entry, told.term, &*told.does)).collect();
@@ -59,7 +59,7 @@ impl LogTable {
         LogTable { nodes: nodes.into_iter().collect(), entries: rows.into_iter().skip(skipped).map(row).collect() }
     }
 
-    /// The table as lines of text. What an entry does is cut off where a line would be longer than `width`.
+    /// Renders the table, truncating the operation column to fit `width`.
     pub fn lines(&self, width: Option<usize>) -> Vec<String> {
         let numbers: Vec<String> = self.nodes.iter().map(NodeId::to_string).collect();
         let of_nodes = format!("NODE {}", numbers.join("  "));
@@ -84,7 +84,7 @@ impl LogTable {
 
 fn held(end: &LogEnd, entry: u64, term: Term, does: &str) -> Held {
     let has_it = end.entries.iter().any(|own| (own.entry, own.term, &*own.does) == (entry, term, does));
-    // An entry before those that the node has told of is an old one. All nodes have the same old entries.
+    // Entries before the reported tail are old enough to be identical on all nodes.
     let is_old = entry < end.from;
     match (has_it || is_old, entry <= end.commit) {
         (true, true) => Held::Committed,
@@ -108,7 +108,7 @@ mod tests {
         LogEnd { node: NodeId(node), commit, from: 6, length, entries }
     }
 
-    /// Node 1 was cut off with an entry that no majority has. The others have another entry in its place.
+    /// Node 1 was partitioned with an uncommitted entry. The other nodes have a different entry at that index.
     #[test]
     fn an_entry_without_a_majority_stands_beside_the_one_that_has_it() {
         let cut_off = end(1, 7, &[(7, 1, "set color = red"), (8, 1, "set side = here")]);

@@ -1,4 +1,4 @@
-//! Observes a cluster: its nodes, its coordinator and its events.
+//! Cluster monitoring: node status, the current coordinator, and events.
 
 pub mod describe;
 mod log_comparison;

@@ -1,4 +1,4 @@
-//! Polls all nodes. Each look gives an overview of the cluster, and every event is returned exactly once.
+//! Polls all nodes for a cluster overview and new events. Each event is returned exactly once.
 
 use std::collections::BTreeMap;
 
@@ -11,32 +11,32 @@ use crate::api::{Cluster, NodeReport};
 
 pub struct Observer {
     cluster: Cluster,
-    /// The last event that was read from each address.
+    /// The last event read from each address.
     last: BTreeMap<String, Event>,
 }
 
-/// The result of one look.
+/// The result of one poll.
 pub struct Look {
-    /// What each node answered.
+    /// Each node's response.
     pub reports: Vec<NodeReport>,
-    /// The same answers, combined into one overview.
+    /// The responses, merged into one overview.
     pub overview: Overview,
-    /// The events since the previous look, ordered by time. The first look returns all events that the nodes remember.
+    /// Events since the previous poll, in chronological order. The first poll returns all retained events.
     pub events: Vec<Event>,
 }
 
 impl Observer {
-    /// An observer that has seen nothing yet.
+    /// Creates an observer with no event history.
     pub fn new(cluster: Cluster) -> Observer {
         Observer { cluster, last: BTreeMap::new() }
     }
 
-    /// Looks once. If a node does not answer, its events come with a later look.
+    /// Polls all nodes once. Events from an unreachable node are returned by a later poll.
     pub async fn look(&mut self) -> Look {
         self.look_at(|_| true).await
     }
 
-    /// Like [`look`](Self::look), but with the events of one node only.
+    /// Like [`look`](Self::look), but returns only the events of `node`.
     pub async fn look_for(&mut self, node: NodeId) -> Look {
         self.look_at(|report| report.node == Some(node)).await
     }
@@ -59,8 +59,8 @@ impl Observer {
         Look { overview: Overview::of(&reports), reports, events }
     }
 
-    /// Returns the events of a node after the last known one. A restarted node numbers its events from 1 again, and then all of them are
-    /// returned.
+    /// Fetches a node's events after `last`. If the node has restarted, its sequence numbers begin at 1 again and all
+    /// of its events are returned.
     async fn news(&self, address: &str, last: Option<&Event>) -> Vec<Event> {
         let Some(last) = last else { return self.cluster.events_at(address, 1).await.unwrap_or_default() };
         let Ok(events) = self.cluster.events_at(address, last.seq).await else { return Vec::new() };
@@ -71,8 +71,8 @@ impl Observer {
     }
 }
 
-/// Returns the events after `last`. `events` has the node's events from the number of `last` on. Returns none if the node has restarted,
-/// and so numbers its events anew.
+/// Returns the events after `last`, given the node's `events` from that sequence number onward. Returns `None` if a
+/// restart has reset the sequence numbers.
 fn events_after(last: &Event, mut events: Vec<Event>) -> Option<Vec<Event>> {
     let first = events.first()?;
     if first.seq == last.seq {
@@ -97,7 +97,7 @@ mod tests {
         Event { seq, at_unix_ms, node: NodeId(1), term: Term(1), state: NodeState::Active, what }
     }
 
-    /// A restarted node numbers its events from 1 again, so the numbers alone do not show a restart.
+    /// Sequence numbers reset to 1 on restart, so they are not enough to detect one.
     #[test]
     fn a_restart_is_noticed_however_many_events_the_node_has_since() {
         let last = event(7, 100);

@@ -1,4 +1,4 @@
-//! Combines what the nodes report of themselves and of one another into one overview of the cluster: **pure**.
+//! Pure aggregation of the nodes' status reports into a cluster overview.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,38 +14,38 @@ use super::describe::{self, occasion};
 use super::upgrade::Upgrade;
 use crate::api::{NodeReport, confirmed_coordinator};
 
-/// A node that another one has heard within this time counts as running.
+/// A node is considered live if a peer received a heartbeat from it within this window.
 const JUST_HEARD_MS: u64 = 1_000;
 
-/// The cluster as its nodes describe it.
+/// The cluster state as reported by its nodes.
 #[derive(Debug, Serialize)]
 pub struct Overview {
-    /// The confirmed coordinator of the highest term that any node knows.
+    /// The confirmed coordinator of the highest known term.
     pub coordinator: Option<Leadership>,
-    /// Why the coordinator was elected, if a node that answers knows.
+    /// The cause of the last election, if a reachable node reports it.
     pub cause: Option<Cause>,
-    /// All nodes, including those that do not answer.
+    /// All nodes, including unreachable ones.
     pub nodes: Vec<NodeOverview>,
 }
 
-/// One node.
+/// One node's row in the overview.
 #[derive(Debug, Serialize)]
 pub struct NodeOverview {
-    /// The node's id, if it is known.
+    /// The node ID, if known.
     pub node: Option<NodeId>,
-    /// The address at which the node was asked.
+    /// The address that was queried.
     pub address: Option<String>,
-    /// Whether the node answers at that address.
+    /// Whether the node is reachable at that address.
     pub answers: bool,
-    /// The state that the node reports. If it does not answer, the last one that another node heard from it.
+    /// The node's reported state or, if it is unreachable, the last state seen by a peer.
     pub state: Option<NodeState>,
     /// The load, from the same source as the state.
     pub load: Option<Load>,
-    /// Milliseconds since another node last heard this one; none if it answers, or was never heard.
+    /// Milliseconds since a peer last had contact with the node. `None` if the node is reachable or was never seen.
     pub last_seen_ms: Option<u64>,
     /// How many committed entries the node has not applied yet.
     pub lag: Option<u64>,
-    /// Why the node does not answer.
+    /// The error, if the node is unreachable.
     pub problem: Option<String>,
     /// The node's own status report.
     pub status: Option<NodeStatus>,
@@ -57,7 +57,7 @@ impl Overview {
         let commit = statuses.iter().map(|status| status.commit).max().unwrap_or_default();
         let mut nodes: Vec<NodeOverview> =
             reports.iter().map(|report| NodeOverview::of(report, &statuses, commit)).collect();
-        // Add nodes that were not asked but that others know, for example because --nodes named only some.
+        // Add nodes that are known only through their peers, e.g. because --nodes listed a subset.
         let asked: BTreeSet<NodeId> = nodes.iter().filter_map(|row| row.node).collect();
         let heard: BTreeSet<NodeId> = statuses.iter().flat_map(|status| &status.peers).map(|peer| peer.node).collect();
         nodes.extend(heard.difference(&asked).map(|&node| NodeOverview::hearsay(Some(node), None, &statuses)));
@@ -67,7 +67,7 @@ impl Overview {
         Overview { coordinator, cause: agreeing.filter_map(|status| status.cause).next(), nodes }
     }
 
-    /// What is wrong and what to do about it, with a line for each problem. If a majority has lost its data, that is the only line.
+    /// Returns one line per problem, with its remedy. Data loss on a majority suppresses all other lines.
     pub fn advice(&self) -> Vec<String> {
         let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
         let outsiders = self.nodes.iter().filter_map(|row| self.advice_about(row));
@@ -91,7 +91,7 @@ impl Overview {
             .collect()
     }
 
-    /// What the nodes warn of, since when, and what to do. What all of them say is told once.
+    /// Formats the nodes' health warnings with their start times, merging identical warnings.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let mut told: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
         for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
@@ -107,7 +107,7 @@ impl Overview {
         })
     }
 
-    /// A line for each node that has no coordinator while others have one. It says for how long, and why.
+    /// Returns one line, with duration and cause, for each node that has no coordinator while others do.
     pub fn cut_off(&self) -> impl Iterator<Item = String> {
         let takes_part = |status: &&NodeStatus| !status.is_outsider && !status.stands_by;
         let statuses = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(takes_part);
@@ -121,7 +121,7 @@ impl Overview {
         })
     }
 
-    /// A line for each silent node that the client's settings name, but that no member knows.
+    /// Returns one line for each configured node that is unreachable and not a member.
     fn not_members(&self) -> impl Iterator<Item = String> {
         let agrees = |status: &NodeStatus| !status.is_outsider && status.coordinator == self.coordinator;
         let is_known =
@@ -137,7 +137,7 @@ impl Overview {
         })
     }
 
-    /// A line for each link that has a problem although heartbeats arrive over it.
+    /// Returns one line for each network link that reports a problem but still delivers heartbeats.
     fn bad_links(&self) -> Vec<String> {
         let mut links = BTreeMap::new();
         for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
@@ -150,7 +150,7 @@ impl Overview {
         links.into_values().collect()
     }
 
-    /// The cluster's level, and the programs that its nodes run; none if no node answers.
+    /// Returns the cluster version and each node's release, or `None` if no node is reachable.
     pub fn upgrade(&self) -> Option<Upgrade> {
         let members = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(|status| !status.is_outsider);
         let is_away = |row: &&NodeOverview| row.status.as_ref().is_none_or(|status| status.stands_by);
@@ -158,18 +158,18 @@ impl Overview {
         Upgrade::of(&members.collect::<Vec<_>>(), self.coordinator.map(|coordinator| coordinator.node), away)
     }
 
-    /// Whether the nodes name a coordinator that does not answer this client.
+    /// Whether the reported coordinator is unreachable from this client.
     pub fn names_a_silent_coordinator(&self) -> bool {
         let leads = |row: &&NodeOverview| self.coordinator.is_some_and(|leader| row.node == Some(leader.node));
         self.nodes.iter().find(leads).is_some_and(|row| !row.answers)
     }
 
-    /// Why this node keeps out of the cluster, and what to do about it; none if the node takes part.
+    /// Explains why `node` has not joined the cluster and how to fix it. Returns `None` if it has joined.
     pub fn advice_for(&self, node: NodeId) -> Option<String> {
         self.nodes.iter().filter(|row| row.node == Some(node)).find_map(|row| self.advice_about(row))
     }
 
-    /// Whether this node is new: it waits to join, and no incarnation of it is a member.
+    /// Whether `node` is waiting to join and none of its incarnations is a member.
     pub fn is_new(&self, node: NodeId) -> bool {
         let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
         let is_outsider =
@@ -177,7 +177,7 @@ impl Overview {
         is_outsider && self.coordinator.is_some() && !self.is_member(node)
     }
 
-    /// Whether any incarnation of this node is a member: then the other members list it among their peers.
+    /// Whether any incarnation of `node` is a member, i.e. other members list it as a peer.
     fn is_member(&self, node: NodeId) -> bool {
         let statuses = self.nodes.iter().filter_map(|row| row.status.as_ref());
         let mut members = statuses.filter(|status| !status.is_outsider);
@@ -187,7 +187,7 @@ impl Overview {
     fn advice_about(&self, row: &NodeOverview) -> Option<String> {
         let NodeStatus { node, address, old_copy, role, .. } =
             row.status.as_ref().filter(|status| status.is_outsider)?;
-        // A node that listens on all addresses of its machine does not know at which one others reach it.
+        // A node bound to a wildcard address cannot report the address at which peers reach it.
         let is_unspecified_address = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
         let asked_at = row.address.as_ref().and_then(|url| url.split("://").last());
         let address = asked_at.filter(|_| is_unspecified_address).unwrap_or(address);
@@ -210,7 +210,7 @@ impl Overview {
         })
     }
 
-    /// One line that says which node coordinates and since when, or why none does.
+    /// Formats a one-line summary: the coordinator and its term, or the reason there is none.
     pub fn heading(&self) -> String {
         match self.coordinator {
             Some(Leadership { term, node }) => {
@@ -222,7 +222,7 @@ impl Overview {
         }
     }
 
-    /// The text that follows "coordinator: none".
+    /// Returns the text that follows "coordinator: none".
     fn why_none(&self) -> String {
         let statuses: Vec<&NodeStatus> = self.nodes.iter().filter_map(|row| row.status.as_ref()).collect();
         if !statuses.is_empty() && statuses.iter().all(|status| status.term.0 == 0) {
@@ -257,7 +257,7 @@ impl NodeOverview {
         }
     }
 
-    /// A node that does not answer, as the others describe it. The one that heard it last counts.
+    /// Describes an unreachable node using the report of the peer that saw it most recently.
     fn hearsay(node: Option<NodeId>, address: Option<String>, statuses: &[&NodeStatus]) -> NodeOverview {
         let heard = statuses.iter().flat_map(|status| &status.peers).filter(|peer| Some(peer.node) == node);
         let freshest: Option<&PeerStatus> =
@@ -275,7 +275,7 @@ impl NodeOverview {
         }
     }
 
-    /// Whether the node believes that it leads, although it has no majority or another node leads in a later term.
+    /// Whether the node still acts as leader despite having lost quorum or been superseded in a later term.
     pub fn is_cut_off(&self, coordinator: Option<Leadership>) -> bool {
         self.status.as_ref().is_some_and(|status| {
             let is_superseded = coordinator.is_some_and(|coordinator| coordinator.term > status.term);

@@ -1,4 +1,4 @@
-//! How far an upgrade has come, judged by the releases that the nodes report: **pure**.
+//! Pure computation of rolling upgrade progress from the releases that the nodes report.
 
 use std::collections::BTreeMap;
 
@@ -9,37 +9,37 @@ use serde::Serialize;
 
 use super::describe::nodes;
 
-/// The level at which a cluster works, and the programs that its nodes run.
+/// The cluster version and the release that each node runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Upgrade {
-    /// The level at which the cluster works now.
+    /// The current cluster version.
     pub level: Level,
-    /// The level that the cluster can have when the upgrade is finished.
+    /// The cluster version after the upgrade is finished.
     #[serde(rename = "newest_level")]
     pub newest: Level,
-    /// The programs of the nodes that answer.
+    /// The releases of the reachable nodes.
     #[serde(rename = "nodes")]
     programs: Vec<Program>,
-    /// The nodes that take no part: they do not answer, or stand by.
+    /// Nodes that are unreachable or on standby.
     away: Vec<NodeId>,
 }
 
-/// The program of one node.
+/// The release that one node runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Program {
     node: NodeId,
     release: String,
     #[serde(rename = "newest_level")]
     newest: Level,
-    /// The coordinator's program is replaced last, so that the lead is handed over only once.
+    /// The coordinator is upgraded last, so that leadership is transferred only once.
     is_coordinator: bool,
 }
 
 impl Upgrade {
-    /// Takes the statuses of the nodes that answer. Returns none if there are none.
+    /// Builds the upgrade status from the reachable nodes' statuses. Returns `None` if there are none.
     pub fn of(statuses: &[&NodeStatus], coordinator: Option<NodeId>, away: Vec<NodeId>) -> Option<Upgrade> {
-        // The coordinator's level counts. After the cluster was restored from an old backup, a node that was left out may still report a
-        // later level.
+        // The coordinator's cluster version is authoritative. After a restore from an old backup, a node that was not
+        // restored may still report a later version.
         let by_coordinator = statuses.iter().find(|status| Some(status.node) == coordinator);
         let level = by_coordinator.or(statuses.iter().max_by_key(|status| status.level))?.level;
         let newest = statuses.iter().map(|status| status.newest_level).max()?;
@@ -52,12 +52,12 @@ impl Upgrade {
         Some(Upgrade { level, newest, programs: statuses.iter().map(program).collect(), away })
     }
 
-    /// Whether nothing is left to do.
+    /// Whether the upgrade is complete.
     pub fn is_finished(&self) -> bool {
         self.level == self.newest && self.older_than(self.level).is_empty() && self.away.is_empty()
     }
 
-    /// `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
+    /// Summarizes the releases, e.g. `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
     pub fn releases(&self) -> String {
         let mut releases = BTreeMap::<&str, Vec<NodeId>>::new();
         for program in &self.programs {
@@ -74,14 +74,14 @@ impl Upgrade {
         releases.iter().rev().map(run).chain(away).collect::<Vec<_>>().join(", ")
     }
 
-    /// The nodes whose programs are too old for `level`, the coordinator last.
+    /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
     fn older_than(&self, level: Level) -> Vec<NodeId> {
         let mut older: Vec<_> = self.programs.iter().filter(|program| program.newest < level).collect();
         older.sort_by_key(|program| program.is_coordinator);
         older.into_iter().map(|program| program.node).collect()
     }
 
-    /// Why the upgrade cannot be finished yet, as far as these answers tell.
+    /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
     pub fn why_not_yet(&self) -> Option<String> {
         let older = self.older_than(self.newest);
         if !older.is_empty() {
@@ -98,7 +98,7 @@ impl Upgrade {
         ))
     }
 
-    /// Says how far the upgrade is and what comes next; none if there is nothing to say.
+    /// Describes the upgrade's progress and next step. Returns `None` if there is nothing to report.
     pub fn in_words(&self) -> Option<String> {
         let Upgrade { level, newest, .. } = self;
         let (left_out, older, releases) = (self.older_than(*level), self.older_than(*newest), self.releases());
@@ -124,7 +124,7 @@ impl Upgrade {
 mod tests {
     use super::*;
 
-    /// An upgrade of a cluster that node 2 coordinates.
+    /// Builds the upgrade status of a cluster whose coordinator is node 2.
     fn upgrade(level: u16, programs: &[(u16, &str, u16)]) -> Upgrade {
         let program = |(node, release, newest): &(u16, &str, u16)| Program {
             node: NodeId(*node),
@@ -172,7 +172,7 @@ mod tests {
         assert!(refusal.starts_with("not yet: nodes 3 and 2 run a release older than 0.2.0."), "{refusal}");
     }
 
-    /// While one node is away, stopping a second one would cost the cluster its majority.
+    /// With one node down, stopping a second would lose quorum.
     #[test]
     fn the_next_step_is_to_start_a_node_that_is_away() {
         let upgrade = Upgrade { away: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };

@@ -1,4 +1,4 @@
-//! Gets a picture that the cluster keeps, whether its owner is there or not.
+//! Downloads an offered image from the cluster's blob store, which works while the owner is offline.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -11,17 +11,17 @@ use super::offer::{Offered, Progress};
 use super::partial_download::Part;
 use crate::sharing::{Glimpse, Person, glimpse_begins};
 
-/// How long a node may send nothing.
+/// The maximum time without data from a node.
 const SILENCE: Duration = Duration::from_secs(15);
 
-/// How often a file is begun anew or gone on with. Each time another node may answer.
+/// The maximum number of times a download is started or resumed. Each attempt may use a different node.
 const ATTEMPTS: usize = 6;
 
-/// Why the cluster's copy did not come.
+/// An error from downloading a blob.
 pub enum NoCopy {
-    /// There is none, or no node can send it.
+    /// The blob does not exist or no node can serve it.
     Why(String),
-    /// Another way would not help either.
+    /// An error that fetching from the owner would not avoid.
     Failed(PeerError),
 }
 
@@ -31,7 +31,7 @@ impl From<PeerError> for NoCopy {
     }
 }
 
-/// Fetches the copy that the cluster keeps, and opens its second lock. What a broken connection leaves is kept for the next call.
+/// Downloads the offer's blob and unseals it with the blob key. A partial download is retained for the next call.
 pub async fn from_cluster(
     person: &Person,
     offered: &Offered,
@@ -55,7 +55,7 @@ pub async fn from_cluster(
                 part.delete();
             }
             match fetched {
-                // The nodes have been asked in turn, and none has it.
+                // Every node has been tried, and none has the blob.
                 Err(error) if has_nothing => return Err(error),
                 Err(error) => failed = error,
                 Ok(()) => {}
@@ -74,7 +74,7 @@ pub async fn from_cluster(
         whole.restart()?;
         whole.add(&picture)?;
         if whole.is(offered.hash) {
-            // The picture is here, whether its preview can be kept or not.
+            // Failing to cache the preview does not fail the download.
             let _ = glimpse.map(|glimpse| person.identity.keep_glimpse(offered.image, &glimpse));
             return Ok(whole.finish(place)?);
         }
@@ -84,7 +84,7 @@ pub async fn from_cluster(
     Err(failed)
 }
 
-/// Fetches what is missing, as far as the connection lasts.
+/// Downloads the remaining bytes until the end of the blob or a connection failure.
 async fn rest(person: &Person, number: u64, part: &mut Part, progress: &Progress<'_>) -> Result<(), NoCopy> {
     if part.missing() == 0 {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Why a picture does not get from one machine to the other.
+//! The error type for peer-to-peer image transfers.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use thiserror::Error;
 use crate::sharing::PeopleError;
 use crate::sharing::output_file::SinkError;
 
-/// Why a picture does not get from one machine to the other.
+/// An error from serving or fetching an offered image.
 #[derive(Debug, Error)]
 pub enum PeerError {
     #[error(transparent)]
@@ -55,7 +55,7 @@ pub enum PeerError {
     Tls(String),
 }
 
-/// What helps when a picture cannot be written.
+/// Suggests a fix for a write error.
 fn remedy(refused: &io::Error) -> &'static str {
     match refused.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => "make room for them",

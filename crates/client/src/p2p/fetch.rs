@@ -1,5 +1,5 @@
-//! The reader's side: fetches an offered picture by any way that leads to the owner, and trusts nothing but the owner's key and the file's
-//! hash.
+//! The recipient's side of a transfer: downloads an offered image over any available route, trusting only the owner's
+//! key and the file hash.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,19 +24,18 @@ use super::{path_of, relay, tls};
 use crate::sharing::Person;
 use crate::sharing::output_file::numbered;
 
-/// How long opening a connection may take.
 const CONNECTING: Duration = Duration::from_secs(5);
 
-/// How long the owner may send nothing.
+/// The maximum time without data from the owner.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// The slowest transfer that is accepted: in each period of this length, at least this many bytes must arrive.
+/// The minimum accepted throughput, as a window and the bytes required in each window.
 const SLOWEST: (Duration, u64) = (Duration::from_secs(10), 16 << 10);
 
-/// If a connection has brought at least this many bytes before it broke, the same way is tried again.
+/// A route is retried if it delivered at least this many bytes before the connection failed.
 const RETRY_AFTER_BYTES: u64 = 64 << 10;
 
-/// HTTP clients by the key that the owner must show. They keep their connections, so the next picture of the same owner needs no new one.
+/// HTTP clients keyed by the owner's public key, so that downloads from the same owner reuse connections.
 #[derive(Default)]
 pub struct Connections(Mutex<HashMap<PublicKey, Client>>);
 
@@ -52,11 +51,8 @@ impl Connections {
     }
 }
 
-/// Fetches an offered picture into `directory`, and returns where it is. If the connection breaks, the part that has arrived stays there,
-/// and the next call goes on with it. `progress` is told how many bytes are there, and may stop the fetch.
-///
-/// # Errors
-/// [`PeerError`].
+/// Downloads an offered image into `directory` and returns its path. An interrupted download leaves a partial file,
+/// which the next call resumes. `progress` receives the byte count and can cancel the download.
 pub async fn fetch(
     person: &Person,
     connections: &Connections,
@@ -65,11 +61,11 @@ pub async fn fetch(
     progress: &Progress<'_>,
 ) -> Result<PathBuf, PeerError> {
     let place = directory.join(&offered.name);
-    // Another picture may have taken its name, so that it has one with a number.
+    // The file may have a numeric suffix if another image had the same name.
     let names = (1..).map(|number| numbered(&place, number)).take_while(|name| name.exists());
     let fetched = names.into_iter().find(|name| offered.is_at(name));
     let place = if let Some(place) = fetched {
-        // An earlier call has fetched it, but could not tell the cluster.
+        // An earlier call downloaded the image but failed to notify the cluster.
         place
     } else {
         match from_cluster(person, offered, &place, progress).await {
@@ -83,14 +79,14 @@ pub async fn fetch(
             },
         }
     };
-    // The picture is here, even if the cluster cannot be told.
+    // The download has succeeded even if the notification fails.
     if let Err(error) = person.write(&LetterRequest::Fetched { number: offered.number }).await {
         log::warn!("{} is fetched, and the cluster does not know it: {error}", offered.number);
     }
     Ok(place)
 }
 
-/// Fetches the picture from its owner's machine.
+/// Downloads the image from the owner's machine.
 async fn from_owner(
     person: &Person,
     connections: &Connections,
@@ -111,17 +107,17 @@ async fn from_owner(
     part.finish(place)
 }
 
-/// Why one attempt did not fetch the rest of the file.
+/// The reason a download attempt failed.
 enum AttemptFailure {
-    /// There was no connection, or it broke.
+    /// The connection could not be established or was lost.
     Broken(String),
-    /// The program that answers shows another key than the owner's, or none.
+    /// The peer did not present the owner's key.
     SomebodyElse,
-    /// The owner's program answers, but not with the picture. The text says what it does instead.
+    /// The owner's server misbehaved, as described by the text.
     Wrong(&'static str),
-    /// The computer that answers does not have the file. The owner may have another one.
+    /// This machine does not have the file, but another of the owner's machines might.
     Gone,
-    /// Another attempt would not help.
+    /// A non-retryable error.
     Failed(PeerError),
 }
 
@@ -133,7 +129,7 @@ impl From<PeerError> for AttemptFailure {
 
 impl From<reqwest::Error> for AttemptFailure {
     fn from(error: reqwest::Error) -> Self {
-        // The library wraps TLS errors in connection errors. Only the `Debug` text shows them.
+        // reqwest wraps TLS errors in connection errors and exposes them only in the `Debug` output.
         let details = format!("{error:?}");
         match error.is_connect() {
             true if details.contains("InvalidCertificate") || details.contains("InvalidMessage") => {
@@ -150,7 +146,8 @@ fn innermost(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), innermost)
 }
 
-/// Fetches the missing part of the file. Tries each way in turn, and the same way again if it has brought enough before it broke.
+/// Downloads the rest of the file. Tries each route in turn, and retries a route that made enough progress before
+/// failing.
 async fn complete(
     person: &Person,
     connections: &Connections,
@@ -159,7 +156,7 @@ async fn complete(
     progress: &Progress<'_>,
 ) -> Result<(), PeerError> {
     if part.missing() == 0 {
-        // An earlier program had fetched everything when it was killed.
+        // An earlier process was killed after downloading the last byte.
         return Ok(());
     }
     let owner = || offered.owner.name.clone();
@@ -206,11 +203,11 @@ async fn complete(
     Err(PeerError::NotReached { owner: owner(), why, until: offered.until.clone(), kept })
 }
 
-/// A way to the owner.
+/// A route to the owner.
 enum Way {
-    /// To one of the owner's addresses.
+    /// A direct connection to one of the owner's addresses.
     To(Address),
-    /// Through the node at which the owner waits.
+    /// A connection relayed by the node that the owner is listening at.
     Through(NodeId),
 }
 
@@ -223,8 +220,8 @@ impl fmt::Display for Way {
     }
 }
 
-/// The ways that may lead to the owner. A loopback address always leads to this machine, so it is used only if the nodes are on this
-/// machine, too.
+/// Returns the candidate routes to the owner. Loopback addresses refer to this machine, so they are used only if the
+/// cluster is local too.
 async fn ways(person: &Person, presence: &Presence) -> Vec<Way> {
     let is_here = person.cluster.addresses_here().await.iter().all(|own| own.is_loopback());
     let direct = presence.addresses.iter().filter(|address| is_here || !address.is_loopback()).cloned();
@@ -246,7 +243,7 @@ fn connect(person: &Person, owner: &PublicKey) -> Result<Client, PeerError> {
         .map_err(|error| unusable(&error))
 }
 
-/// Fetches the rest of the file by one way.
+/// Downloads the rest of the file over one route.
 async fn attempt(
     http: &Client,
     way: &Way,
@@ -259,8 +256,7 @@ async fn attempt(
     let url = |address: &Address| format!("https://{address}{}", path_of(offered.number, part.have()));
     let request = match way {
         Way::To(address) => http.get(url(address)),
-        // Each picture has its own line. The node keeps a line until it is closed, so the connection must not stay open for the next
-        // picture.
+        // Each image uses its own relay, which the node holds until it is closed, so disable keep-alive.
         Way::Through(node) => {
             let line = relay::call(person, *node, offered.number).await.map_err(AttemptFailure::Broken)?;
             http.get(url(&line.into())).header(CONNECTION, "close")

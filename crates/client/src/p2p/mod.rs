@@ -1,24 +1,25 @@
-//! Pictures on their way from one person's machine to another's.
+//! Peer-to-peer image transfers between users' machines.
 //!
-//! The owner of a picture hands it out while `client serve` runs, and the reader to whom it is offered fetches it. Nobody writes to another
-//! person's disk.
+//! The owner serves an image while `client serve` is running, and the recipient of the offer downloads it. Transfers
+//! are pull-based: no user can write to another user's disk.
 //!
 //! ```text
-//! alice: serve                      the cluster                       bob: fetch 8
-//!   │ each minute: I am at … ─────────▶│◀───────────────── letter 8, and where alice is
-//!   │◀──────────── GET /offers/8 over TLS, in which both show their users' keys ────│
-//!   │ is letter 8 for whoever has that key? ▶│                                       │
-//!   │────────────── the locked file, from the byte on that bob does not have ──────▶│ its hash is that of the offer?
-//!   │                                  │◀───────────────── 8 is fetched
+//! alice: serve                      cluster                           bob: fetch 8
+//!   │ presence, every minute ──────────▶│◀───────────── get offer 8 and alice's addresses
+//!   │◀──────────── GET /offers/8 over mutual TLS with the users' keys ───────────────│
+//!   │ check offer 8 against bob's key ─▶│                                            │
+//!   │───────────── the sealed file, from bob's current offset ──────────────────────▶│ verify the hash
+//!   │                                   │◀───────────── mark offer 8 as fetched
 //! ```
 //!
-//! If neither machine reaches the other, both call the node at which the owner waits, and that node joins the two connections
-//! (`http/joint.rs`, `line.rs`). The same TLS runs through them, so the node can neither read nor change what it forwards.
+//! If no direct connection is possible, both sides connect to the owner's relay node, which bridges the two connections
+//! (`http/relay.rs`, `relay.rs`). TLS is end to end, so the node cannot read or modify the traffic.
 //!
-//! If the cluster keeps the picture, the reader gets it from a node instead, and the owner may be away (`kept.rs`).
+//! If the cluster stores the image as a blob, the recipient downloads it from a node instead, and the owner may be
+//! offline (`blobs.rs`).
 //!
-//! Each request is checked against the present keys in the ledger. So a user's new keys count at once, and the keys of an expelled user are
-//! refused.
+//! Each request is checked against the current keys in the ledger, so key rotations and expulsions take effect
+//! immediately.
 
 mod blobs;
 mod error;
@@ -34,7 +35,7 @@ pub use fetch::{Connections, fetch};
 pub use offer::{Offered, Progress};
 pub use server::HandOut;
 
-/// The path of an offered picture at its owner's program; `from` is the first byte that is wanted.
+/// Returns the URL path of an offer on the owner's server, starting at byte `from`.
 fn path_of(letter: u64, from: u64) -> String {
     format!("/offers/{letter}?from={from}")
 }

@@ -1,4 +1,4 @@
-//! An offered picture, as its reader needs to know it.
+//! The recipient's view of an image offer.
 
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -15,32 +15,32 @@ use super::error::PeerError;
 use crate::sharing::ReadLetter;
 use crate::sharing::output_file::locked_name;
 
-/// Called with the number of bytes that have arrived so far. `Break` stops the fetch.
+/// A callback that receives the number of bytes downloaded so far. Returning `Break` cancels the download.
 pub type Progress<'a> = dyn Fn(u64) -> ControlFlow<()> + Sync + 'a;
 
-/// What a reader needs to know of an offer to fetch the picture.
+/// The details needed to download an offered image.
 #[derive(Clone, Debug)]
 pub struct Offered {
-    /// The number of the letter that offers the picture.
+    /// The offer's inbox item number.
     pub number: u64,
     pub owner: User,
-    /// Size of the locked file, in bytes.
+    /// The size of the sealed file in bytes.
     pub bytes: u64,
-    /// What the locked file is called here.
+    /// The local file name for the sealed file.
     pub name: String,
     pub(super) hash: FileHash,
     pub(super) until: String,
     pub(super) presence: Option<Presence>,
     pub(super) image: ImageId,
-    /// The copy that the cluster keeps.
+    /// The blob, if the cluster stores the image.
     pub(super) kept: Option<KeptOffer>,
 }
 
 impl Offered {
-    /// Takes the offer to `reader` from a letter.
+    /// Extracts the offer to `reader` from an inbox item.
     ///
     /// # Errors
-    /// The letter offers nothing to `reader`, or no longer does.
+    /// Fails if the item is not an offer to `reader`, or if the offer is closed.
     pub fn of(read: &ReadLetter, reader: UserId) -> Result<Offered, PeerError> {
         let Letter { number, from, to, image, matter, state, until, presence, kept, .. } = read.letter.clone();
         let Matter::Offer { bytes, hash } = matter else { return Err(PeerError::NoOffer { number }) };
@@ -59,7 +59,7 @@ impl Offered {
         Ok(Offered { number, owner: from, bytes, name, hash, until: local_date(until.0), presence, image, kept })
     }
 
-    /// Whether the file at `place` is the offered picture.
+    /// Whether the file at `place` has the offered size and hash.
     pub(super) fn is_at(&self, place: &Path) -> bool {
         let is_as_long = place.metadata().is_ok_and(|there| there.is_file() && there.len() == self.bytes);
         let hash = || -> std::io::Result<blake3::Hash> {

@@ -1,5 +1,5 @@
-//! A picture of which only a part has arrived. The part lies beside the place of the whole file. Its name has the beginning of that file's
-//! hash, so the next attempt finds the part and goes on where it ends.
+//! Resumable downloads. A partial file is stored next to its destination, with a prefix of the expected hash in its
+//! name, so that a later attempt can find and resume it.
 
 use std::fs::{File, OpenOptions, TryLockError, remove_file};
 use std::io::{self, BufWriter, Read, Write};
@@ -11,10 +11,10 @@ use image_cloud_base::units::format;
 use super::error::PeerError;
 use crate::sharing::output_file::name_finished;
 
-/// Size of the write buffer. After `kill -9` at most this much has to be fetched again.
+/// The write buffer size, which bounds the data lost on `kill -9`.
 const BUFFER: usize = 256 << 10;
 
-/// How many digits of the hash are in the part's name.
+/// The number of hash digits in a partial file's name.
 const DIGITS: usize = 8;
 
 pub struct Part {
@@ -22,12 +22,12 @@ pub struct Part {
     file: BufWriter<File>,
     hasher: blake3::Hasher,
     have: u64,
-    /// The size of the whole file, in bytes.
+    /// The size of the complete file.
     bytes: u64,
 }
 
 impl Part {
-    /// Opens the part that lies beside `place`, or begins one. Locks it against other programs.
+    /// Opens or creates the partial file for `place` and takes an exclusive file lock on it.
     pub fn open(place: &Path, hash: FileHash, bytes: u64) -> Result<Part, PeerError> {
         let mut name = place.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", &hash.to_string()[..DIGITS]));
@@ -52,60 +52,59 @@ impl Part {
             }
         }
         if have > bytes {
-            // The part is longer than the whole file, so it cannot be right: begin again.
+            // The partial file is larger than expected, so it is invalid. Start over.
             file.set_len(0).map_err(unusable)?;
             (hasher, have) = (blake3::Hasher::new(), 0);
         }
         Ok(Part { file: BufWriter::with_capacity(BUFFER, file), path, hasher, have, bytes })
     }
 
-    /// Bytes that have arrived.
+    /// The number of bytes received.
     pub fn have(&self) -> u64 {
         self.have
     }
 
-    /// Bytes that are still missing.
+    /// The number of bytes left to download.
     pub fn missing(&self) -> u64 {
         self.bytes - self.have
     }
 
-    /// Appends the next bytes.
     pub fn add(&mut self, piece: &[u8]) -> Result<(), PeerError> {
         self.hasher.update(piece);
         self.have += piece.len() as u64;
         self.file.write_all(piece).map_err(|source| disk_error(&self.path, self.bytes, source))
     }
 
-    /// Forgets what has arrived.
+    /// Discards the received data.
     pub fn restart(&mut self) -> Result<(), PeerError> {
         (self.hasher, self.have) = (blake3::Hasher::new(), 0);
         self.file.get_ref().set_len(0).map_err(|source| disk_error(&self.path, self.bytes, source))
     }
 
-    /// Whether the bytes that have arrived have this hash.
+    /// Whether the received data matches `hash`.
     pub fn is(&self, hash: FileHash) -> bool {
         self.hasher.finalize() == hash.0
     }
 
-    /// Reads what has arrived.
+    /// Reads the received data into memory.
     pub fn content(&mut self) -> Result<Vec<u8>, PeerError> {
         let read = self.file.flush().and_then(|()| std::fs::read(&self.path));
         read.map_err(|source| disk_error(&self.path, self.bytes, source))
     }
 
-    /// Moves the finished file to `place`, or to the next free name with a number if that is taken.
+    /// Moves the completed file to `place`, adding a numeric suffix if that name is taken.
     pub fn finish(mut self, place: &Path) -> Result<PathBuf, PeerError> {
         self.file.flush().map_err(|source| disk_error(&self.path, self.bytes, source))?;
         Ok(name_finished(&self.path, place)?)
     }
 
     pub fn delete(self) {
-        // A failure here is ignored: the caller already has another error to report.
+        // Best effort: the caller is already reporting another error.
         let _ = remove_file(&self.path);
     }
 }
 
-/// The error for a disk that fails. It says how much of a file of `bytes` bytes is still missing there.
+/// Builds a disk error that reports how many of the file's `bytes` remain to be written.
 fn disk_error(path: &Path, bytes: u64, source: io::Error) -> PeerError {
     let missing = bytes.saturating_sub(path.metadata().map_or(0, |there| there.len()));
     PeerError::Disk { path: path.to_owned(), source, missing: format::size(missing) }

@@ -1,5 +1,5 @@
-//! Both ends of a line through a node. Each end is joined to a socket on this machine, so that the HTTP client and server there need not
-//! know about the line.
+//! Both endpoints of a relayed connection. Each is bridged to a local socket, so the relay is transparent to the HTTP
+//! client and server.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,22 +13,23 @@ use tokio::time::{sleep, timeout};
 
 use crate::sharing::Person;
 
-/// Size of the buffers for forwarding, in bytes.
+/// The size of the forwarding buffers.
 const PIECE: usize = 64 << 10;
 
-/// How long the HTTP client on this machine may take to connect to the line.
+/// How long to wait for the local HTTP client to connect.
 const ACCEPT_LIMIT: Duration = Duration::from_secs(5);
 
-/// Pause between a line that the node has ended and the next one.
+/// The delay before reconnecting after the node closes a relay.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits at a node for readers to call, and connects each call to this program's server at `own`. Returns when the node does not answer.
+/// Accepts relayed connections through `node` and forwards them to the local server at `own`. Returns when the node
+/// becomes unreachable.
 pub async fn wait_at(node: Option<NodeId>, person: &Person, own: SocketAddr) {
     let Some(node) = node else { return };
     while let Ok(mut line) = person.cluster.joint(person.signer(), node, None).await {
         let mut first = vec![0; PIECE];
         match timeout(Duration::from_millis(WAITING_MS), line.read(&mut first)).await {
-            // Nobody called. Open a new line: one that is silent for long may be cut on the way, and neither side would notice.
+            // No peer connected. Reconnect, because an idle connection can be dropped without either side noticing.
             Err(_) => {}
             Ok(Ok(read)) if read > 0 => {
                 first.truncate(read);
@@ -39,9 +40,9 @@ pub async fn wait_at(node: Option<NodeId>, person: &Person, own: SocketAddr) {
     }
 }
 
-/// Joins a call to this program's server. `first` are the bytes of the call that have been read already.
+/// Bridges a relayed connection to the local server, starting with the bytes already read into `first`.
 async fn connect_to_server(first: &[u8], line: impl AsyncRead + AsyncWrite + Unpin, own: SocketAddr) -> io::Result<()> {
-    // A server that listens on all addresses listens on loopback, too.
+    // A wildcard listener also accepts loopback connections.
     let here = match own.ip() {
         IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(any) if any.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -52,7 +53,7 @@ async fn connect_to_server(first: &[u8], line: impl AsyncRead + AsyncWrite + Unp
     join(line, server).await
 }
 
-/// Calls the owner who offers the picture of `letter`. Returns an address on this machine that leads there, for one connection.
+/// Opens a relay to the owner of an offer. Returns a local address that forwards a single connection to the owner.
 pub async fn call(person: &Person, node: NodeId, letter: u64) -> Result<SocketAddr, String> {
     let line = person.cluster.joint(person.signer(), node, Some(letter)).await.map_err(|error| error.reason())?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(|error| error.to_string())?;

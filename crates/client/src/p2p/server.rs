@@ -1,5 +1,5 @@
-//! The owner's side: hands out offered pictures to the readers to whom they are offered, and reports to the cluster each minute where this
-//! program is reached.
+//! The owner's side of a transfer: serves offered images to their recipients and announces its addresses to the cluster
+//! every minute.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -33,31 +33,31 @@ use super::relay::wait_at;
 use super::tls;
 use crate::sharing::{PeopleError, Person};
 
-/// The pause until this program reports again where it is reached, after a successful and after a failed report.
+/// The delay before the next presence announcement, after a success and after a failure.
 const PAUSE: Duration = Duration::from_millis(PRESENT_MS / 3);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
-/// The most connections at the same time. Further ones wait.
+/// The concurrent connection limit. Further connections wait.
 const CONNECTIONS: usize = 256;
 
-/// How much of a file is read at once.
+/// The read size for streaming a file.
 const PIECE: usize = 64 << 10;
 
-/// A program that hands out what its user has offered.
+/// A server for the images that its user has offered.
 pub struct HandOut {
     person: Arc<Person>,
-    /// The address on which the program listens.
+    /// The bound address.
     own: SocketAddr,
-    /// The first node at which the program waits for readers that cannot reach this machine.
+    /// The initial relay node, for recipients that cannot connect directly.
     node: Option<NodeId>,
     server: ServerHandle,
 }
 
 impl HandOut {
-    /// Listens on `port`, or on any free port for 0, and reports to the cluster where that is.
+    /// Listens on `port` (any free port if 0) and announces the address to the cluster.
     ///
     /// # Errors
-    /// The port is taken, or the cluster refuses the report.
+    /// Fails if the port is in use or the cluster rejects the announcement.
     pub async fn open(person: Arc<Person>, port: u16) -> Result<HandOut, PeerError> {
         let first = person.cluster.addresses_here().await.into_iter().next();
         let unusable = |source| PeerError::Port { port, source };
@@ -83,7 +83,7 @@ impl HandOut {
         Ok(hand_out)
     }
 
-    /// Where others reach this program directly.
+    /// Returns the addresses at which peers can connect directly.
     pub async fn addresses(&self) -> Vec<Address> {
         let here = self.person.cluster.addresses_here().await;
         here.into_iter().take(MOST_ADDRESSES).map(|address| SocketAddr::new(address, self.own.port()).into()).collect()
@@ -94,7 +94,7 @@ impl HandOut {
         self.person.write(&LetterRequest::Appear(presence)).await.map(|_| ())
     }
 
-    /// Keeps reporting where this program is reached. Returns only when the cluster no longer accepts the user's keys.
+    /// Maintains the presence announcement and the relay. Returns only if the cluster rejects the user's keys.
     pub async fn stay(&self) -> PeerError {
         let (node, told) = watch::channel(self.node);
         tokio::select! {
@@ -103,7 +103,7 @@ impl HandOut {
         }
     }
 
-    /// Waits at a node for readers to call, and moves to another node when that one no longer answers.
+    /// Accepts relayed connections through a node, failing over when it becomes unreachable.
     async fn keep_waiting(&self, node: watch::Sender<Option<NodeId>>) -> Infallible {
         loop {
             let present = *node.borrow();
@@ -114,7 +114,7 @@ impl HandOut {
         }
     }
 
-    /// Reports each minute where this program is reached, and at once when it waits at another node.
+    /// Announces presence every minute, and immediately when the relay node changes.
     async fn keep_reporting(&self, mut node: watch::Receiver<Option<NodeId>>) -> PeerError {
         let mut pause = until_next_report();
         loop {
@@ -128,15 +128,15 @@ impl HandOut {
         }
     }
 
-    /// Stops the server. Before that, reports that this user is away, unless another program of the same user has reported itself in the
-    /// meantime.
+    /// Clears the user's presence and stops the server. Presence is left unchanged if another of the user's processes
+    /// has announced itself since.
     pub async fn close(self) {
         let (me, own) = (self.person.identity.user(), self.addresses().await);
         let letters = self.person.letters().await.unwrap_or_default();
         let mut told =
             letters.into_iter().filter(|read| read.letter.from.id == me).filter_map(|read| read.letter.presence);
         if told.all(|presence| presence.addresses == own) {
-            // If this fails, the last report expires within three minutes.
+            // Best effort: the last announcement expires within three minutes.
             let _ = self.person.write(&LetterRequest::Appear(Presence::default())).await;
         }
         self.server.stop(false).await;
@@ -150,13 +150,14 @@ impl Drop for HandOut {
     }
 }
 
-/// How long until the next report: about a minute, ending on a whole second. So all programs report at the same moment, and reports that
-/// reach the leader together share an entry of the log. With a thousand programs, this leaves the leader a tenth of the work.
+/// Returns the delay until the next announcement: about a minute, aligned to a whole second. Alignment lets the leader
+/// batch concurrent announcements into one log entry, which cuts its work to a tenth with a thousand clients.
 fn until_next_report() -> Duration {
     PAUSE - Duration::from_millis(unix_millis() % 1000)
 }
 
-/// The address to listen on: loopback if the nodes are called there, otherwise all addresses, because those of this machine may change.
+/// Returns loopback for a local cluster, and otherwise the wildcard address, because this machine's addresses may
+/// change.
 fn listening(own: Option<IpAddr>) -> IpAddr {
     match own {
         Some(own) if own.is_loopback() => own,
@@ -165,7 +166,7 @@ fn listening(own: Option<IpAddr>) -> IpAddr {
     }
 }
 
-/// The key that a caller has shown, in the encoding of TLS.
+/// The peer's raw public key in its TLS encoding.
 struct Caller(Vec<u8>);
 
 fn note_caller(connection: &dyn Any, data: &mut Extensions) {
@@ -177,7 +178,7 @@ fn note_caller(connection: &dyn Any, data: &mut Extensions) {
 
 #[derive(Deserialize)]
 struct Rest {
-    /// The first byte that is wanted.
+    /// The offset of the first byte to send.
     from: u64,
 }
 
@@ -193,7 +194,8 @@ async fn hand_out(
     }
 }
 
-/// The rest of the file that this letter offers to the caller, and its size.
+/// Opens the file that an inbox item offers to the peer, positioned at `from`. Also returns the number of bytes
+/// remaining.
 async fn offered(owner: &Person, request: &HttpRequest, letter: u64, from: u64) -> Result<(File, u64), StatusCode> {
     let found = owner.cluster.letter(owner.signer(), letter).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let caller = request.conn_data::<Caller>().ok_or(StatusCode::FORBIDDEN)?;
@@ -205,7 +207,7 @@ async fn offered(owner: &Person, request: &HttpRequest, letter: u64, from: u64) 
         Ok(file)
     };
     let file = kept.and_then(|path| open(path).ok()).ok_or(StatusCode::GONE)?;
-    // A file of another size is not the one that was offered.
+    // A different size means that the file has changed since it was offered.
     let is_whole = file.metadata().is_ok_and(|there| there.is_file() && there.len() == bytes);
     if !is_whole {
         return Err(StatusCode::GONE);
@@ -213,8 +215,8 @@ async fn offered(owner: &Person, request: &HttpRequest, letter: u64, from: u64) 
     Ok((file, bytes.checked_sub(from).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?))
 }
 
-/// The picture that `letter` offers and the size of its file, if this is an open offer of this owner to the user who has the caller's key
-/// now.
+/// Returns the image ID and file size if `letter` is an open offer from `owner` to the user whose current key the peer
+/// presented.
 fn offer_in(caller: &Caller, owner: &Person, letter: &Letter) -> Option<(ImageId, u64)> {
     let reader = letter.to.as_ref()?;
     let Matter::Offer { bytes, .. } = letter.matter else { return None };
@@ -223,7 +225,8 @@ fn offer_in(caller: &Caller, owner: &Person, letter: &Letter) -> Option<(ImageId
     (is_open && is_theirs && letter.from.id == owner.identity.user()).then_some((letter.image, bytes))
 }
 
-/// Streams a file in pieces. They are read on this thread: with the library's thread pool, 200 files of 2 MB took twice as long.
+/// Streams a file in chunks. Reads block the current thread: using the blocking pool took twice as long for 200 files
+/// of 2 MB.
 fn pieces(file: File) -> impl Stream<Item = io::Result<Bytes>> {
     stream::try_unfold(file, |mut file| async move {
         let mut piece = vec![0; PIECE];

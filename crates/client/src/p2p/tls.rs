@@ -1,5 +1,5 @@
-//! TLS between two users. Instead of a certificate, each side shows the bare public key with which its user signs requests, and proves that
-//! it has the secret key.
+//! Mutual TLS between users with raw public keys. Instead of a certificate, each side presents its user's request
+//! signing key and proves possession of the secret key.
 
 use std::sync::Arc;
 
@@ -16,10 +16,8 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
 };
 
-/// The settings of the side that calls. It accepts only a peer with the key `wanted`, and shows its own key to nobody else.
-///
-/// # Errors
-/// None is known.
+/// Builds a client configuration that accepts only a server with the key `wanted`. The client's key is not revealed to
+/// any other server.
 pub fn calling(own: &UserSecret, wanted: &PublicKey) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let keys = Keys { wanted: Some(*wanted), algorithms: provider.signature_verification_algorithms };
@@ -32,10 +30,7 @@ pub fn calling(own: &UserSecret, wanted: &PublicKey) -> Result<ClientConfig, Err
     Ok(config)
 }
 
-/// The settings of the side that answers. Any key is accepted here. What its user may do is decided at each request.
-///
-/// # Errors
-/// None is known.
+/// Builds a server configuration that accepts any client key. Authorization happens per request.
 pub fn answering(own: &UserSecret) -> Result<ServerConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let keys = Keys { wanted: None, algorithms: provider.signature_verification_algorithms };
@@ -48,10 +43,10 @@ pub fn answering(own: &UserSecret) -> Result<ServerConfig, Error> {
     Ok(config)
 }
 
-/// Which keys the other side may show.
+/// Verifies the peer's raw public key.
 #[derive(Debug)]
 struct Keys {
-    /// The only accepted key; `None` accepts any.
+    /// The pinned key, or `None` to accept any key.
     wanted: Option<PublicKey>,
     algorithms: WebPkiSupportedAlgorithms,
 }

@@ -1,5 +1,5 @@
-//! The socket of a data directory's runner. It takes one request per connection, and answers with lines of text and, at the end, whether
-//! all was done.
+//! The runner's control socket. Each connection carries one request, and the response is a stream of text lines
+//! followed by a success flag.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -21,22 +21,22 @@ use super::{Runner, Say};
 const SOCKET: &str = "runner.sock";
 const LOCK: &str = "runner.lock";
 
-/// The longest request or line of an answer, in bytes.
+/// The maximum length of a request or response line.
 const LONGEST: usize = 64 << 10;
 
 /// A request to a runner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Start these nodes, except those that run already.
+    /// Starts the given nodes, skipping those already running.
     Start(Vec<NodeId>),
-    /// Stop these, or all.
+    /// Stops the given nodes, or all nodes.
     Stop(Option<Vec<NodeId>>),
-    /// Stop and start these, or all, one after the other.
+    /// Performs a rolling restart of the given nodes, or all nodes.
     Restart(Option<Vec<NodeId>>),
-    /// Kill this one, as a power cut would.
+    /// Kills a node, simulating a power failure.
     Kill(NodeId),
-    /// Report the state of each node.
+    /// Reports the state of each node.
     Status,
 }
 
@@ -44,11 +44,11 @@ pub enum Request {
 #[serde(rename_all = "snake_case")]
 enum Answer {
     Line(String),
-    /// The end of the answer, and whether all was done.
+    /// The final message, with the success flag.
     Done(bool),
 }
 
-/// Makes this process the only runner of a directory, which takes requests until this value is dropped.
+/// The control socket, and a file lock that makes this process the directory's only runner until dropped.
 pub struct Control {
     directory: PathBuf,
     listener: UnixListener,
@@ -56,10 +56,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Takes the directory for this process. Returns none if another runner has it.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Locks the directory and binds the socket. Returns `None` if another runner holds the lock.
     pub fn open(directory: &Path) -> io::Result<Option<Control>> {
         create_directory(directory)?;
         let lock = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK))?;
@@ -68,7 +65,7 @@ impl Control {
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
             Err(fs::TryLockError::Error(error)) => return Err(error),
         }
-        // A killed runner leaves its socket behind.
+        // Remove a stale socket left by a killed runner.
         match fs::remove_file(directory.join(SOCKET)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -77,7 +74,7 @@ impl Control {
         Ok(Some(Control { directory: directory.to_owned(), listener: UnixListener::bind(path)?, _lock: lock }))
     }
 
-    /// Carries out requests for ever.
+    /// Serves requests forever.
     pub async fn serve(&self, runner: Arc<Runner>) {
         loop {
             match self.listener.accept().await {
@@ -97,8 +94,8 @@ impl Drop for Control {
     }
 }
 
-/// Returns a short path to the socket, through the open directory, because the real path may be too long for a socket address. The short
-/// path is valid only while the returned file is open.
+/// Returns a socket path through the directory's file descriptor, because the real path may exceed the socket address
+/// limit. The path is valid only while the returned file is open.
 fn short_path(directory: &Path) -> io::Result<(File, PathBuf)> {
     let open = File::open(directory)?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", open.as_raw_fd());
@@ -122,7 +119,7 @@ async fn answer(stream: UnixStream, runner: Arc<Runner>) -> io::Result<()> {
         drop(say);
         is_done
     };
-    // The request is carried out to its end, even if its caller has gone. So write errors are ignored.
+    // Ignore write errors, so that the request runs to completion even if the client disconnects.
     let telling = async {
         while let Some(line) = lines.recv().await {
             let _ = write(&mut writer, &Answer::Line(line)).await;
@@ -160,10 +157,10 @@ async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Op
     Ok((bounded.read_line(&mut line).await? > 0).then_some(line))
 }
 
-/// Sends a request to the runner of `directory`. Returns none if there is no runner, else whether all was done.
+/// Sends a request to the runner of `directory`. Returns whether it succeeded, or `None` if there is no runner.
 ///
 /// # Errors
-/// The runner ended before it had answered.
+/// Fails if the runner exits before completing its response.
 pub async fn ask(directory: &Path, request: &Request, mut say: impl FnMut(&str)) -> io::Result<Option<bool>> {
     let connected = match short_path(directory) {
         Ok((_open, path)) => UnixStream::connect(path).await,
@@ -187,7 +184,7 @@ pub async fn ask(directory: &Path, request: &Request, mut say: impl FnMut(&str))
     Err(ErrorKind::UnexpectedEof.into())
 }
 
-/// Waits until the runner of `directory` has ended, but no longer than two seconds. A runner ends by itself when its last node has stopped.
+/// Waits up to two seconds for the runner of `directory` to exit, which it does once its last node has stopped.
 pub async fn ended(directory: &Path) {
     let end = now() + Duration::from_secs(2);
     while now() < end && matches!(ask(directory, &Request::Status, |_| {}).await, Ok(Some(_))) {

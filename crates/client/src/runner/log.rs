@@ -1,4 +1,4 @@
-//! One log for all nodes. Each line begins with the node that wrote it. A node never has to wait for the reader of the log.
+//! A combined log for all nodes, with each line prefixed by its node. A slow log reader never blocks a node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -12,19 +12,19 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use parking_lot::Mutex;
 
-/// How many lines may wait to be written. Further ones are left out, and the log says how many.
+/// The queue capacity. Excess lines are dropped, and the log reports how many.
 const MOST_WAITING_LINES: usize = 4096;
 
-/// How many last lines of each node are kept in memory.
+/// The number of recent lines retained in memory per node.
 const LAST_LINES: usize = 8;
 
-/// The longest line that is read in one piece, in bytes.
+/// Longer lines are split.
 const LONGEST_LINE: u64 = 64 << 10;
 
-/// What waits to be written.
+/// A message for the writer thread.
 enum Entry {
     Line(String),
-    /// Tells the caller who waits for it that everything before this entry is written.
+    /// Notifies the caller once all earlier lines are written.
     Flush(SyncSender<()>),
 }
 
@@ -35,15 +35,12 @@ pub struct Log {
 }
 
 impl Log {
-    /// Starts a log that is written to `out`.
-    ///
-    /// # Errors
-    /// No thread can be started.
+    /// Spawns a thread that writes the log to `out`.
     pub fn to(mut out: impl Write + Send + 'static) -> io::Result<Log> {
         let (lines, waiting) = sync_channel(MOST_WAITING_LINES);
         thread::Builder::new().name("log".to_owned()).spawn(move || {
             for entry in waiting {
-                // Errors are ignored: there may be no reader any more.
+                // Ignore errors: the reader may have exited.
                 let _ = match entry {
                     Entry::Line(line) => out.write_all(line.as_bytes()),
                     Entry::Flush(done) => out.flush().map(|()| drop(done)),
@@ -53,17 +50,14 @@ impl Log {
         Ok(Log { lines, last: Arc::default() })
     }
 
-    /// Logs the output of a node until the node ends, and copies it to `own_file` if there is one.
-    ///
-    /// # Errors
-    /// No thread can be started.
+    /// Spawns a thread that logs a node's output until the node exits, and copies it to `own_file` if given.
     pub fn follow(
         &self,
         node: NodeId,
         output: impl Read + Send + 'static,
         mut own_file: Option<File>,
     ) -> io::Result<()> {
-        // Forget the last lines of the node's previous process.
+        // Clear the tail of the node's previous process.
         self.last.lock().remove(&node);
         let log = self.clone();
         thread::Builder::new().name(format!("log-{node}")).spawn(move || {
@@ -99,12 +93,12 @@ impl Log {
         lines.push_back(line.to_owned());
     }
 
-    /// Writes a line of the runner itself.
+    /// Logs a message from the runner.
     pub fn say(&self, text: &str) {
         let _ = self.lines.try_send(Entry::Line(format!("runner | {text}\n")));
     }
 
-    /// Waits until everything that was logged so far is written, but no longer than a second.
+    /// Waits up to one second for queued lines to be written.
     pub fn flush(&self) {
         let (done, written) = sync_channel(1);
         if self.lines.try_send(Entry::Flush(done)).is_ok() {
@@ -112,14 +106,14 @@ impl Log {
         }
     }
 
-    /// Returns the last lines that a node wrote.
+    /// Returns a node's most recent lines.
     pub fn last_lines(&self, node: NodeId) -> String {
         let last = self.last.lock();
         last.get(&node).map_or_else(String::new, |lines| lines.iter().cloned().collect::<Vec<_>>().join("\n"))
     }
 }
 
-/// A log file that is renamed to `NAME.old` when it has grown long, and then begun anew.
+/// A log file that is rotated to `NAME.old` when it exceeds a size limit.
 pub struct BoundedFile {
     path: PathBuf,
     file: File,
@@ -127,13 +121,10 @@ pub struct BoundedFile {
 }
 
 impl BoundedFile {
-    /// The size at which the file is begun anew, in bytes. Both files together take twice this at most.
+    /// The rotation threshold. The two files together use at most twice this size.
     const LONGEST: u64 = 32 << 20;
 
-    /// Appends to the file that is there, or creates one.
-    ///
-    /// # Errors
-    /// It cannot be opened.
+    /// Opens the file for appending, creating it if necessary.
     pub fn open(path: &Path) -> io::Result<BoundedFile> {
         let file = File::options().create(true).append(true).open(path)?;
         let bytes = file.metadata()?.len();

@@ -1,14 +1,15 @@
-//! Runs nodes as processes of this machine: starts, watches, restarts and stops them.
+//! A process supervisor for local nodes: starts, monitors, restarts and stops them.
 //!
-//! | item | what it is |
+//! | Item | Purpose |
 //! |---|---|
-//! | [`Processes`], [`Log`], [`free_place`] | processes, their lines in one log, free ports: for the demo, tests and benchmarks too |
-//! | `restarts` | **pure**: whether and when a node that has ended is started again |
-//! | [`Chosen`] | the cluster that a command works on |
-//! | [`Runner`] | watches the nodes of `cloud-node up` |
-//! | [`control`] | how `cloud-node down` and others ask the runner of a directory |
+//! | [`Processes`], [`Log`], [`free_place`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
+//! | `restarts` | Pure restart policy |
+//! | [`Chosen`] | Selects the cluster for a command |
+//! | [`Runner`] | Supervises the nodes of `cloud-node up` |
+//! | [`control`] | The control socket used by `cloud-node down` and other commands |
 //!
-//! Every node has a pipe from the runner as its standard input. If the runner is killed, the pipe closes, and the nodes stop cleanly.
+//! Each node's stdin is a pipe from the runner. If the runner is killed, the pipe closes and the nodes shut down
+//! cleanly.
 
 pub mod control_socket;
 mod log;
@@ -33,7 +34,7 @@ use image_cloud_base::config::secrets::SecretsError;
 
 use crate::ClientError;
 
-/// Why the runner cannot work with these nodes.
+/// An error from setting up or operating the runner.
 #[derive(Debug, thiserror::Error)]
 pub enum RunnerError {
     #[error(transparent)]
@@ -54,7 +55,7 @@ pub enum RunnerError {
     System(#[from] std::io::Error),
 }
 
-/// If a path cannot be used because it belongs to another account, says to which one. This happens after somebody ran the nodes with
+/// Returns a hint that names the path's owner if access was denied. This typically happens after running the nodes with
 /// `sudo`.
 fn owner(path: &Path, source: &io::Error) -> String {
     if source.kind() != io::ErrorKind::PermissionDenied {
@@ -68,7 +69,7 @@ fn owner(path: &Path, source: &io::Error) -> String {
 }
 
 impl RunnerError {
-    /// Whether the cause is what the user asked for, rather than the state of the machine.
+    /// Whether the error was caused by the user's input rather than the environment.
     pub const fn is_usage(&self) -> bool {
         matches!(self, RunnerError::Config(_) | RunnerError::FewerNodes { .. })
     }

@@ -1,16 +1,15 @@
-//! Finds free ports on this machine, for nodes of a cluster without a configuration.
+//! Finds free local ports for clusters that have no configuration file.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use image_cloud_base::protocol::membership::Place;
 
-/// The distance from a node's HTTP port to its port for other nodes.
+/// The offset from a node's HTTP port to its peer port.
 const PORT_DISTANCE: u16 = 11_000;
 
-/// Returns two free loopback ports. They lie below the range from which the system takes ports for outgoing connections, so the ports of a
-/// killed node are still free when it comes back. The search begins at a place that depends on the process id, so that two programs do not
-/// try the same ports at the same time.
+/// Finds two free loopback ports. They are below the ephemeral range, so a killed node's ports are still free when it
+/// restarts. The search starts at an offset derived from the process ID, to avoid races between processes.
 pub fn free_place() -> Option<Place> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();

@@ -1,4 +1,4 @@
-//! Nodes as child processes of this process.
+//! Manages nodes as child processes.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write};
@@ -13,10 +13,9 @@ use image_cloud_base::time::now;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The pause between two checks whether a node has ended.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Running nodes. Dropping this kills them. If this process itself is killed, their standard inputs close, which ends the nodes that were
+/// A set of node processes, killed on drop. If this process is killed, their stdin pipes close, which stops nodes
 /// started with `--with-parent`.
 #[derive(Debug, Default)]
 pub struct Processes {
@@ -24,15 +23,15 @@ pub struct Processes {
     inputs: Inputs,
 }
 
-/// The standard inputs of the nodes.
+/// The nodes' stdin pipes.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs(Arc<Mutex<BTreeMap<NodeId, ChildStdin>>>);
 
 impl Inputs {
-    /// Ends the simulated failure of a node. The command goes to its standard input, because a failed node ignores the network.
+    /// Ends a node's simulated failure. The command is sent over stdin because a failed node ignores the network.
     ///
     /// # Errors
-    /// The node is gone.
+    /// Fails if the node is not running.
     pub fn end_failure(&self, node: NodeId) -> io::Result<()> {
         let mut inputs = self.0.lock();
         let input = inputs.get_mut(&node).ok_or(ErrorKind::NotFound)?;
@@ -42,15 +41,16 @@ impl Inputs {
 }
 
 impl Processes {
-    /// Starts a node. The command says where its output goes.
+    /// Spawns a node. The caller configures its output on `command`.
     ///
     /// # Errors
-    /// The system refuses, or the node runs already.
+    /// Fails if the node is already running or cannot be spawned.
     pub fn start(&mut self, node: NodeId, command: &mut Command) -> io::Result<&mut Child> {
         if self.children.contains_key(&node) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        // The node gets a process group of its own, so that Ctrl-C reaches this process alone, which then shuts its nodes down cleanly.
+        // Use a separate process group, so that Ctrl-C reaches only this process, which then shuts the nodes down
+        // cleanly.
         let mut child = command.stdin(Stdio::piped()).process_group(0).spawn()?;
         if let Some(input) = child.stdin.take() {
             self.inputs.0.lock().insert(node, input);
@@ -58,35 +58,35 @@ impl Processes {
         Ok(self.children.entry(node).or_insert(child))
     }
 
-    /// Returns the running nodes. One that has ended counts as running until [`ended`](Self::ended) has reported it.
+    /// Returns the running nodes, including exited ones that [`ended`](Self::ended) has not reported yet.
     pub fn running(&self) -> Vec<NodeId> {
         self.children.keys().copied().collect()
     }
 
-    /// The process id of a running node.
+    /// The process ID of a running node.
     pub fn pid(&self, node: NodeId) -> Option<u32> {
         self.children.get(&node).map(Child::id)
     }
 
-    /// The standard inputs of the nodes, for commands to nodes that ignore the network.
+    /// The nodes' stdin pipes, for sending commands to nodes that ignore the network.
     pub fn inputs(&self) -> Inputs {
         self.inputs.clone()
     }
 
-    /// Sends a signal to a running node.
+    /// Sends a signal to a node.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the node is not running.
     pub fn signal(&self, node: NodeId, signal: Signal) -> io::Result<()> {
-        // A child keeps its pid until it is waited for, so the signal cannot reach another process.
+        // A child's PID is not reused until it is reaped, so the signal cannot reach another process.
         let child = self.children.get(&node).ok_or(ErrorKind::NotFound)?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
-    /// Kills a node as a power cut would (kill -9), and waits for its end.
+    /// Kills a node with SIGKILL, simulating a power failure, and waits for it to exit.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the node is not running.
     pub fn kill(&mut self, node: NodeId) -> io::Result<ExitStatus> {
         let mut child = self.children.remove(&node).ok_or(ErrorKind::NotFound)?;
         self.inputs.0.lock().remove(&node);
@@ -94,12 +94,12 @@ impl Processes {
         child.wait()
     }
 
-    /// Returns the nodes that have ended since the last call, and how each one ended.
+    /// Reaps the nodes that have exited since the last call and returns their exit statuses.
     pub fn ended(&mut self) -> Vec<(NodeId, ExitStatus)> {
         self.running().into_iter().filter_map(|node| Some((node, self.ended_one(node)?))).collect()
     }
 
-    /// Returns how this node has ended, if it has ended since the last call.
+    /// Reaps `node` and returns its exit status, if it has exited.
     pub fn ended_one(&mut self, node: NodeId) -> Option<ExitStatus> {
         let status = self.children.get_mut(&node)?.try_wait().ok()??;
         self.children.remove(&node);
@@ -107,10 +107,10 @@ impl Processes {
         Some(status)
     }
 
-    /// Tells all nodes to stop, and kills those that still run after `limit`. Returns the killed ones.
+    /// Sends SIGTERM to all nodes and kills those still running after `limit`. Returns the killed nodes.
     pub fn stop_all(&mut self, limit: Duration) -> Vec<NodeId> {
         for node in self.running() {
-            // A node that has ended meanwhile needs no signal.
+            // The node may already have exited.
             let _ = self.signal(node, Signal::TERM);
         }
         let end = now() + limit;

@@ -1,37 +1,38 @@
-//! Whether a node that has ended is started again: **pure**.
+//! Pure restart policy for exited nodes, with exponential backoff.
 
 use std::time::Duration;
 
-/// After this many failed starts in a row, a node is not started again. A start has failed if the node ends before it is ready.
+/// The number of consecutive failed starts after which a node is not restarted. A start fails if the node exits before
+/// becoming ready.
 const MOST_FAILED_STARTS: u32 = 5;
 
-/// The pause after the first failed start. It doubles with each further one.
+/// The delay after the first failed start. It doubles with each further failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Counts the failed starts of one node.
+/// Tracks one node's consecutive failed starts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Restarts {
     failed: u32,
 }
 
-/// What to do after a node has ended.
+/// The action to take after a node exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Start the node again after this pause.
+    /// Restart the node after this delay.
     Start(Duration),
-    /// The node has ended for good: it was told to stop, cannot work with its configuration, or was removed from the cluster.
+    /// The exit is final: the node was stopped, has an invalid configuration, or was removed from the cluster.
     Ended,
-    /// The node has failed to start too often.
+    /// The node has failed to start too many times.
     Hopeless,
 }
 
 impl Restarts {
-    /// Records that the node takes requests, so its start has not failed.
+    /// Resets the failure count once the node is serving requests.
     pub fn is_ready(&mut self) {
         self.failed = 0;
     }
 
-    /// Records that the node has ended, with this exit code or, if there is none, by a signal. Returns what to do.
+    /// Records an exit and decides whether to restart. `code` is `None` if the node was killed by a signal.
     pub fn ended(&mut self, code: Option<i32>) -> Next {
         // `cloud-node --help` lists these exit codes.
         if matches!(code, Some(0 | 2 | 5)) {

@@ -1,4 +1,4 @@
-//! Chooses the cluster that a command works on: the one in the configuration, or one that `cloud-node up -n` made on this machine.
+//! Selects the cluster for a command: the configured one, or a local one created by `cloud-node up -n`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,25 +8,22 @@ use image_cloud_base::fs::create_directory;
 
 use super::RunnerError;
 
-/// The runner's own directory, inside the directory of the nodes' data.
+/// The runner's subdirectory of the data directory.
 const RUN: &str = "run";
 
-/// The configuration file that [`Chosen::with_nodes`] writes into the runner's directory.
+/// The configuration file that [`Chosen::with_nodes`] generates in the runner's directory.
 const OWN_CONFIG: &str = "cluster.toml";
 
 #[derive(Clone, Debug)]
 pub struct Chosen {
     pub config: ClusterConfig,
-    /// The file of the configuration, if there is one.
+    /// The configuration file, if any.
     pub file: Option<PathBuf>,
 }
 
 impl Chosen {
-    /// Loads the configuration file `named`. Without `named`, loads the cluster that [`with_nodes`](Self::with_nodes) made here if it has
-    /// data, else the usual configuration.
-    ///
-    /// # Errors
-    /// The configuration cannot be used.
+    /// Loads the configuration at `named`. If it is `None`, prefers a cluster created by
+    /// [`with_nodes`](Self::with_nodes) that has data, and falls back to the default configuration.
     pub fn load(named: Option<&Path>, data: Option<&Path>) -> Result<Chosen, RunnerError> {
         let of = |file: Option<&Path>| -> Result<Chosen, RunnerError> {
             let mut config = ClusterConfig::load(file)?;
@@ -38,11 +35,11 @@ impl Chosen {
         if named.is_none() && made.exists() && chosen.nodes_with_data()? > 0 { of(Some(&made)) } else { Ok(chosen) }
     }
 
-    /// Chooses a cluster of `count` nodes on this machine: a new one, or the first `count` nodes of the cluster that has data already. All
-    /// settings that do not concern single nodes stay as configured.
+    /// Selects a local cluster of `count` nodes: either a new one, or the first `count` nodes of the existing one.
+    /// Cluster-wide settings are preserved.
     ///
     /// # Errors
-    /// The cluster that has data has fewer nodes, or files cannot be read or written.
+    /// Fails on an I/O error, or if the existing cluster has fewer than `count` nodes.
     pub fn with_nodes(named: Option<&Path>, data: Option<&Path>, count: u16) -> Result<Chosen, RunnerError> {
         let mut chosen = Chosen::load(named, data)?;
         let known = chosen.config.nodes.len();
@@ -62,12 +59,12 @@ impl Chosen {
         Ok(chosen)
     }
 
-    /// Where the runner keeps its log and its socket.
+    /// The directory for the runner's log and socket.
     pub fn directory(&self) -> PathBuf {
         self.config.data.join(RUN)
     }
 
-    /// How many nodes have data here.
+    /// Counts the nodes that have a data directory.
     fn nodes_with_data(&self) -> Result<usize, RunnerError> {
         let unreadable = |source| RunnerError::File { path: self.config.data.clone(), source };
         Ok(self.config.node_directories().map_err(unreadable)?.len())
@@ -96,7 +93,6 @@ mod tests {
         assert!(with(6).unwrap_err().to_string().contains("5 nodes"));
     }
 
-    /// A named configuration is used as it is, whatever cluster was made here.
     #[test]
     fn a_named_configuration_is_not_mixed_with_another() {
         let root = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! The runner of `cloud-node up`. It starts nodes, restarts those that die, and carries out the requests that [`control`](super::control)
-//! receives.
+//! The supervisor behind `cloud-node up`. It starts nodes, restarts crashed ones, and executes requests from
+//! [`control`](super::control_socket).
 
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -20,30 +20,31 @@ use super::{Log, Processes, RunnerError};
 use crate::observe::Overview;
 use crate::{ClientSettings, Cluster};
 
-/// The pause between two checks of the processes.
+/// The interval between checks for exited processes.
 const LOOK: Duration = Duration::from_millis(20);
-/// The pause between two questions to a starting node whether it is ready.
+/// The interval between readiness probes of a starting node.
 const ASK: Duration = Duration::from_millis(100);
-/// How long a node may take to be ready before the caller who started it is told that it is not.
+/// How long to wait for a node to become ready before reporting a failure.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a node may stay outside the cluster before this is reported. Every node is outside for a moment after its start.
+/// How long a node may remain outside the cluster before this is reported. Every node is briefly outside after it
+/// starts.
 const OUTSIDE: Duration = Duration::from_secs(3);
-/// How long a runner without nodes waits for the first request.
+/// How long a runner with no nodes waits for its first request.
 const IDLE: Duration = Duration::from_secs(10);
-/// How long a node may take to stop, in addition to the time for its jobs.
+/// The time allowed for shutdown, in addition to the time for draining jobs.
 const STOP_SLACK: Duration = Duration::from_secs(3);
 
-/// Sends lines of text to the caller of a request.
+/// Streams progress lines to the client of a request.
 pub type Say = Sender<String>;
 
-/// What the runner works with.
+/// The runner's configuration.
 pub struct Plan {
     pub config: ClusterConfig,
     /// Builds the command that starts a node.
     pub command: Box<dyn Fn(NodeId) -> Command + Send + Sync>,
-    /// Whether nodes that die are started again.
+    /// Whether to restart crashed nodes.
     pub restarts: bool,
-    /// The log for the output of all nodes.
+    /// The combined log of all nodes.
     pub log: Log,
 }
 
@@ -55,9 +56,10 @@ pub struct Runner {
 
 #[derive(Default)]
 struct State {
-    /// Whether the runner ends when no node runs any more. This is false before the first start, and while the only node restarts.
+    /// Whether the runner exits when no nodes are left. False before the first start and while a node is being
+    /// restarted.
     ends_with_last_node: bool,
-    /// Whether all nodes were told to stop. From then on no node is started.
+    /// Whether a stop of all nodes was requested. No node is started after that.
     is_ending: bool,
     processes: Processes,
     nodes: BTreeMap<NodeId, Watched>,
@@ -67,7 +69,7 @@ struct State {
 struct Watched {
     phase: Phase,
     restarts: Restarts,
-    /// Whether the node should run but does not: it has ended by itself, or could not be started.
+    /// Whether the node exited unexpectedly or failed to start.
     is_missing: bool,
 }
 
@@ -76,18 +78,19 @@ enum Phase {
     #[default]
     Starting,
     Ready,
-    /// The node has ended, and is started again at this moment.
+    /// The node has exited and will be restarted at this time.
     Pausing(Moment),
     Stopping,
-    /// The node does not run, and is not started again.
+    /// The node is stopped and will not be restarted.
     Down,
 }
 
 impl Runner {
-    /// Creates a runner without nodes. It needs the secrets of the cluster to ask the nodes, so it creates them if there are none yet.
+    /// Creates a runner with no nodes. Generates the cluster secrets if they are missing, since querying the nodes
+    /// requires them.
     ///
     /// # Errors
-    /// The secrets or the configuration cannot be used, or this is called outside a tokio runtime.
+    /// Fails if the secrets or the configuration are invalid, or if called outside a Tokio runtime.
     pub fn new(plan: Plan) -> Result<Runner, RunnerError> {
         let first = plan.config.nodes.first().map(|node| node.id).unwrap_or_default();
         let secrets = plan.config.node_secrets(first)?;
@@ -103,7 +106,7 @@ impl Runner {
         self.state().nodes.get(&node).map_or(Phase::Down, |watched| watched.phase)
     }
 
-    /// Watches the nodes until none is left. Returns whether each node that should run did so until it was told to stop.
+    /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
     pub async fn watch(&self) -> bool {
         let began = now();
         let mut asked = began;
@@ -140,7 +143,7 @@ impl Runner {
         }
     }
 
-    /// Finds the nodes that have ended, and restarts those whose pause is over.
+    /// Reaps exited nodes and restarts those whose backoff has elapsed.
     fn look(&self) {
         let mut state = self.state();
         for (node, status) in state.processes.ended() {
@@ -161,7 +164,7 @@ impl Runner {
         }
     }
 
-    /// Decides whether a node that has ended by itself is started again, and logs that.
+    /// Applies the restart policy to a node that exited unexpectedly, and logs the decision.
     fn phase_after_end(&self, node: NodeId, status: ExitStatus, watched: &mut Watched) -> Phase {
         watched.is_missing = true;
         let (what, phase) = match watched.restarts.ended(status.code()) {
@@ -180,11 +183,11 @@ impl Runner {
 
     fn spawn(&self, state: &mut State, node: NodeId) -> std::io::Result<()> {
         let mut command = (self.plan.command)(node);
-        // Standard output (the results of elections, for example) and standard error go into the same log.
+        // Merge stdout (e.g. election results) and stderr into one log.
         let (lines, output) = std::io::pipe()?;
         command.stdout(output.try_clone()?).stderr(output);
         let started = state.processes.start(node, &mut command);
-        // The command still holds the write end of the pipe. If it were kept, the log would wait for lines of a node that has ended.
+        // The command holds the pipe's write end. Drop it, or the log reader would never see EOF.
         drop(command);
         let watched = state.nodes.entry(node).or_default();
         started.inspect_err(|_| (watched.phase, watched.is_missing) = (Phase::Down, true))?;
@@ -192,8 +195,8 @@ impl Runner {
         self.plan.log.follow(node, lines, None)
     }
 
-    /// Starts these nodes, except those that run already, and waits until they are ready. Sends the outcome for each node to `say`, and
-    /// returns whether all are ready.
+    /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `say` and
+    /// returns whether all succeeded.
     pub async fn start(&self, nodes: &[NodeId], say: &Say) -> bool {
         let mut awaited = Vec::new();
         let mut all_is_well = true;
@@ -215,7 +218,7 @@ impl Runner {
         self.until_ready(awaited, say).await && all_is_well
     }
 
-    /// Starts one node. Returns none if it was started, or a line that says why there was no need to.
+    /// Starts one node. Returns `None` if it was spawned, or a message if it was already running.
     async fn start_one(&self, node: NodeId) -> Result<Option<String>, String> {
         let configured = self.plan.config.node(node).map_err(|error| error.to_string())?;
         let is_ending = || format!("node {node} was not started: all nodes are being stopped; try again in a moment");
@@ -259,7 +262,7 @@ impl Runner {
         Ok(None)
     }
 
-    /// Waits until the outcome of each started node is clear, and sends it to `say`. Returns whether all is well.
+    /// Waits for each node's startup outcome and reports it to `say`. Returns whether all succeeded.
     async fn until_ready(&self, mut awaited: Vec<NodeId>, say: &Say) -> bool {
         let began = now();
         let mut all_is_well = true;
@@ -286,7 +289,7 @@ impl Runner {
         all_is_well
     }
 
-    /// The outcome of starting a node: a line for the caller, and whether all is well. None while the node is still starting.
+    /// Returns a status line and a success flag, or `None` while the node is still starting.
     fn outcome(&self, node: NodeId, overview: Option<&Overview>, waited: Duration) -> Option<(String, bool)> {
         match self.phase(node) {
             Phase::Ready => {
@@ -303,12 +306,12 @@ impl Runner {
             }
             Phase::Starting | Phase::Pausing(_) => {}
         }
-        // Without a coordinator the cluster may not have begun, and then no node is an outsider.
+        // Without a coordinator, the cluster may not have formed yet, so no node can be considered an outsider.
         let overview = overview.filter(|overview| overview.coordinator.is_some());
         if let Some(overview) = overview
             && let Some(line) = overview.advice_for(node)
         {
-            // A new node waits until it is added. That is no failure.
+            // A new node that is waiting to be added has not failed.
             return Some((line, overview.is_new(node)));
         }
         if waited < PATIENCE {
@@ -320,7 +323,7 @@ impl Runner {
         Some((format!("node {node} is not ready after {seconds} s{why}, and runs on; its last lines:\n{last}"), false))
     }
 
-    /// Stops these nodes, or all. Each one hands over the lead and finishes its jobs first.
+    /// Gracefully stops the given nodes, or all nodes. Each node first transfers leadership and drains its jobs.
     pub async fn stop(&self, nodes: Option<&[NodeId]>, say: &Say) -> bool {
         let mut stopping = Vec::new();
         let mut lines = Vec::new();
@@ -345,8 +348,8 @@ impl Runner {
                 let before = watched.phase;
                 watched.phase = if matches!(before, Phase::Pausing(_)) { Phase::Down } else { Phase::Stopping };
                 watched.is_missing = false;
-                // A node that is stopping already gets no second signal, which would cost it its jobs. One that has ended meanwhile needs
-                // none.
+                // Do not signal a stopping node again, since a second signal aborts its jobs. Ignore errors: the node
+                // may already have exited.
                 if before != Phase::Stopping {
                     let _ = state.processes.signal(node, Signal::TERM);
                 }
@@ -374,7 +377,7 @@ impl Runner {
         }
     }
 
-    /// Kills a node as a power cut would (kill -9). It is started again like any node that dies.
+    /// Kills a node with SIGKILL, simulating a power failure. The usual restart policy applies.
     pub async fn kill(&self, node: NodeId, say: &Say) -> bool {
         let killed = self.state().processes.signal(node, Signal::KILL).is_ok();
         let again = if self.plan.restarts { "it is started again" } else { "it stays down" };
@@ -386,8 +389,8 @@ impl Runner {
         killed
     }
 
-    /// Restarts nodes one after the other, each one when the one before is ready. The coordinator comes last, so that the lead changes
-    /// hands only once.
+    /// Performs a rolling restart, waiting for each node to become ready. The coordinator goes last, so that leadership
+    /// is transferred only once.
     pub async fn restart(&self, nodes: Option<&[NodeId]>, say: &Say) -> bool {
         let (running, are_all_meant) = (self.state().processes.running(), nodes.is_none());
         let mut nodes = nodes.map_or(running, <[NodeId]>::to_vec);
@@ -396,15 +399,15 @@ impl Runner {
         for node in nodes {
             let is_running = self.state().processes.pid(node).is_some();
             if !is_running && are_all_meant {
-                // The node was stopped while the others restarted.
+                // The node was stopped during the rolling restart.
                 continue;
             }
             if is_running {
-                // This may be the only node: the runner must not end while it restarts.
+                // Keep the runner alive in case this is its only node.
                 self.state().ends_with_last_node = false;
                 self.stop(Some(&[node]), say).await;
             }
-            // A node that was started elsewhere cannot be restarted here: it just runs on.
+            // A node that this runner did not start cannot be restarted and keeps running.
             if !self.start(&[node], say).await || self.state().processes.pid(node).is_none() {
                 return false;
             }
@@ -412,7 +415,7 @@ impl Runner {
         true
     }
 
-    /// Returns the state and process id of each node.
+    /// Returns the state and process ID of each node.
     pub fn status(&self) -> Vec<(NodeId, String)> {
         let state = self.state();
         let of = |(node, watched): (&NodeId, &Watched)| {
@@ -430,7 +433,7 @@ impl Runner {
     }
 }
 
-/// Whether any program listens on this address.
+/// Whether any process is listening on `address`.
 pub fn listens(address: &Address) -> bool {
     let resolved = address.to_string().to_socket_addrs();
     resolved.is_ok_and(|mut all| all.any(|address| TcpStream::connect_timeout(&address, ASK).is_ok()))

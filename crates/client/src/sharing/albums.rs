@@ -1,7 +1,7 @@
-//! Albums: named sets of an owner's pictures, with the people who may see all of them.
+//! Albums: named sets of an owner's images that are shared with the same recipients.
 //!
-//! An album is a file on its owner's machine. The cluster knows rights and links to each picture, and not that they belong together.
-//! Readers learn the album's name with each picture (`glimpse.rs`).
+//! An album is a file on its owner's machine. The cluster tracks rights and share links per image and has no notion of
+//! albums. Recipients get the album name with each image (`preview.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,80 +13,67 @@ use serde::{Deserialize, Serialize};
 
 use crate::keystore::Identity;
 
-/// The directory of the albums, beside a user's keys.
+/// The subdirectory of the user's key directory that holds albums.
 const DIRECTORY: &str = "albums";
-/// The directory that maps the link numbers of each album to link ids.
+/// The subdirectory that maps each album's share link numbers to link IDs.
 const LINK_IDS_DIRECTORY: &str = "album-links";
 
-/// A named set of pictures.
+/// A named set of images.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Album {
     pub name: String,
     pub pictures: BTreeSet<ImageId>,
-    /// Who gets each picture, and how many views of it.
+    /// The recipients and their view quota per image.
     pub readers: BTreeMap<String, u64>,
-    /// Its links, by number.
+    /// The album's share links, by number.
     pub links: BTreeMap<u64, AlbumLink>,
-    /// What readers see before they open a picture.
+    /// The kind of preview that recipients see before opening an image.
     #[serde(default)]
     pub preview: Option<Preview>,
 }
 
-/// A link to the pictures of an album.
+/// A share link to an album.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlbumLink {
-    /// How often each picture may be seen; none for as often as one likes.
+    /// The view quota per image, or `None` for unlimited views.
     pub views: Option<u64>,
-    /// The pictures of the album that the link has by now.
+    /// The images added to the link so far.
     pub pictures: BTreeSet<ImageId>,
 }
 
 impl Identity {
-    /// Lets no other program change albums until the result is dropped.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Takes an exclusive file lock on the albums. Dropping the file releases it.
     pub fn lock_albums(&self) -> Result<File, SecretsError> {
         self.directory.child(DIRECTORY)?.lock()
     }
 
-    /// The albums of this user, in the order of their names.
-    ///
-    /// # Errors
-    /// The files cannot be read.
+    /// Returns the user's albums, sorted by name.
     pub fn albums(&self) -> Result<Vec<Album>, SecretsError> {
         if !self.directory.has(DIRECTORY) {
             return Ok(Vec::new());
         }
         let directory = self.directory.child(DIRECTORY)?;
         let read = |name: &String| serde_json::from_str(&fs::read_to_string(directory.path(name)).ok()?).ok();
-        // Files that a crash left incomplete are skipped.
+        // Skip files left incomplete by a crash.
         let mut albums: Vec<Album> = directory.names()?.iter().filter_map(read).collect();
         albums.sort_by_key(|album| album.name.to_lowercase());
         Ok(albums)
     }
 
-    /// Keeps an album, durably.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Durably saves an album.
     pub fn keep_album(&self, album: &Album) -> Result<(), SecretsError> {
         let text = serde_json::to_string(album).expect("names and ids are JSON");
         self.directory.child(DIRECTORY)?.write(&file_of(&album.name), &text)
     }
 
-    /// Records the id of an album's share link. The number alone is ambiguous: a cluster that was restored from a backup reuses numbers.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Records the ID of an album's share link. The number alone is ambiguous because a cluster restored from a backup
+    /// reuses numbers.
     pub fn save_album_link_id(&self, album: &Album, number: u64, id: UserId) -> Result<(), SecretsError> {
         self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
     }
 
-    /// Whether the share link with this number and id belongs to the album. Release 0.2.0 recorded no ids, so the first id seen is saved.
-    ///
-    /// # Errors
-    /// The file cannot be read or written.
+    /// Whether the share link with this number and ID belongs to the album. Release 0.2.0 did not record IDs, so the
+    /// first ID seen is saved.
     pub fn is_album_link(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
         if !album.links.contains_key(&number) {
             return Ok(false);
@@ -98,16 +85,13 @@ impl Identity {
         Ok(read_secret(&path)?.trim() == id.to_string())
     }
 
-    /// Forgets an album. Its pictures and their rights stay as they are.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Deletes an album without affecting its images or their rights.
     pub fn forget_album(&self, name: &str) -> Result<(), SecretsError> {
         self.directory.child(DIRECTORY)?.remove(&file_of(name))
     }
 }
 
-/// Any text can be the name of an album, but not of a file.
+/// Hashes the album name, which may not be a valid file name.
 fn file_of(name: &str) -> String {
     blake3::hash(name.as_bytes()).to_string()
 }

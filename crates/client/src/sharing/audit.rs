@@ -1,7 +1,7 @@
-//! Checks an image's audit chain by replaying it. The replay begins with the rights in the wrap, does each entry again, and must end with
-//! the rights that the cluster reports.
+//! Verifies an image's audit chain by replay. Starting from the rights in the wrap, applying every entry must yield the
+//! rights that the cluster reports.
 //!
-//! This is a copy of the ledger's rules on purpose: if the ledger's own code did the check, it would repeat its mistakes.
+//! The ledger's rules are deliberately reimplemented here, so that verification does not share the ledger's bugs.
 
 use std::collections::BTreeMap;
 
@@ -10,27 +10,27 @@ use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Link, Right, W
 use image_cloud_base::protocol::user::Date;
 use thiserror::Error;
 
-/// What the cluster reports of an image.
+/// An image's rights and audit chain, as reported by the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReportedImage {
     pub image: ImageId,
     /// The rights and terms in the image's wrap.
     pub terms: WrapTerms,
-    /// When the rights end now.
+    /// The current expiration time of the rights.
     pub expires: Option<Date>,
-    /// Everybody's right now.
+    /// Each user's current right.
     pub rights: BTreeMap<UserId, Right>,
-    /// Whether views of a lease may be given back now.
+    /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
     /// All entries of the chain.
     pub audit: Vec<AuditEntry>,
-    /// How many entries the chain has, as the cluster reports it.
+    /// The reported chain length.
     pub entries: u64,
-    /// The last link, as the cluster reports it.
+    /// The reported hash of the last entry.
     pub link: Link,
 }
 
-/// What is wrong with a chain.
+/// An audit chain verification failure.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AuditFault {
     #[error("entry {wanted} is missing: entry {found} stands in its place")]
@@ -51,10 +51,10 @@ pub enum AuditFault {
     WrongLink,
 }
 
-/// Checks a chain.
+/// Verifies an audit chain.
 ///
 /// # Errors
-/// The first fault that is found.
+/// Returns the first inconsistency found.
 pub fn verify(reported: &ReportedImage) -> Result<(), AuditFault> {
     let mut replay = Replay::new(&reported.terms);
     let mut link = first_link(reported.image, &reported.terms);
@@ -98,7 +98,7 @@ pub fn verify(reported: &ReportedImage) -> Result<(), AuditFault> {
     Ok(())
 }
 
-/// The rights to an image, as the entries so far have changed them.
+/// An image's rights after applying the entries so far.
 struct Replay {
     owner: UserId,
     rights: BTreeMap<UserId, Right>,
@@ -107,7 +107,7 @@ struct Replay {
     leases: BTreeMap<(UserId, RequestId), PaidLease>,
 }
 
-/// A lease. `out` is how many of its views have not been given back.
+/// A lease seen during replay. `out` counts the views that have not been returned.
 struct PaidLease {
     at: Date,
     for_ms: u64,
@@ -233,7 +233,7 @@ mod tests {
         WrapTerms { owner: OWNER, rights, expires: None, leases_returnable: false }
     }
 
-    /// A valid chain of these actions, one second apart.
+    /// Builds a valid chain from `actions`, one second apart.
     fn reported(actions: &[(UserId, ImageAction)]) -> ReportedImage {
         let terms = terms();
         let mut replay = Replay::new(&terms);
@@ -277,7 +277,7 @@ mod tests {
         ])
     }
 
-    /// Computes all links anew, as somebody who controls the ledger could.
+    /// Recomputes the hash chain, as an attacker who controls the ledger could.
     fn relinked(mut reported: ReportedImage) -> ReportedImage {
         let mut link = first_link(IMAGE, &reported.terms);
         for entry in &mut reported.audit {
@@ -323,7 +323,7 @@ mod tests {
         assert_eq!(verify(&other_expiry), Err(AuditFault::WrongEnd { user: None }));
     }
 
-    /// Somebody who controls the ledger can make valid links for entries that break the rules.
+    /// An attacker who controls the ledger can compute valid hashes for entries that break the rules.
     #[test]
     fn a_chain_with_valid_links_must_also_follow_the_rules() {
         let mut made_up = long_chain();

@@ -1,4 +1,4 @@
-//! The errors of what users do with pictures.
+//! The error type for user and image sharing operations.
 
 use std::time::Duration;
 
@@ -30,13 +30,13 @@ pub enum PeopleError {
     Image(#[from] ImageError),
     #[error(transparent)]
     Sink(#[from] SinkError),
-    /// The picture was opened, but could not be written. The same request opens it again without another view.
+    /// The image was unsealed but could not be saved. Retrying the same request does not spend another view.
     #[error("{0}; the view is not lost: call once more")]
     NotKept(SinkError),
 
     #[error("there is no user {}: `client users` shows who there is", .name.escape_debug())]
     NoSuchUser { name: String },
-    /// A user who was to get views is unknown or expelled.
+    /// A recipient is unknown or expelled.
     #[error("{0}")]
     NoReader(String),
     #[error("{name} is named twice, by name and by id")]
@@ -74,8 +74,8 @@ pub enum PeopleError {
     )]
     Registered { name: String },
 
-    /// The user has no right to the picture. `cover` says where the Access Denied picture was saved instead, if it was, or why that was not
-    /// possible.
+    /// The user has no right to view the image. `cover` is the path of the Access Denied image if one was saved
+    /// instead, or the error from saving it.
     #[error("{why}{}", in_words(.cover))]
     Denied { why: String, cover: Result<Option<String>, SinkError> },
     #[error("the answer holds no key for this user and this image; nothing is lost: call once more")]
@@ -116,7 +116,7 @@ fn in_words(cover: &Result<Option<String>, SinkError>) -> String {
 }
 
 impl PeopleError {
-    /// The failure in one word, for counters, as [`AttemptError::code`].
+    /// Returns a short error code for metrics, like [`AttemptError::code`].
     pub fn code(&self) -> String {
         match self {
             PeopleError::Call(error) => error.code(),
@@ -127,7 +127,7 @@ impl PeopleError {
         }
     }
 
-    /// The code of a node's refusal; none for any other error.
+    /// Returns the problem code if a node rejected the request.
     pub fn refusal(&self) -> Option<ProblemCode> {
         match self {
             PeopleError::Call(error) => error.refusal(),

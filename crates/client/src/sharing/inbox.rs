@@ -1,5 +1,5 @@
-//! Letters (requests for views, and offers of pictures) as their reader sees them. Only the reader can decrypt the picture's name in a
-//! letter.
+//! The client side of the inbox: view requests and image offers. The image name in an item is sealed so that only its
+//! recipient can read it.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,16 +13,16 @@ use image_cloud_image::seal::file_name;
 use super::{Glimpse, PeopleError, Person, SealedFile};
 use crate::api::fresh_id;
 
-/// A letter, and the name of the picture that it is about.
+/// An inbox item with its image name decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct ReadLetter {
     #[serde(flatten)]
     pub letter: Letter,
-    /// The picture's name. None if it is encrypted for somebody else, or for keys that have been replaced since.
+    /// The image name, or `None` if it was sealed to another user or to keys that have since been replaced.
     pub picture: Option<String>,
 }
 
-/// A copy of a locked picture that the cluster keeps, and the key that opens it.
+/// A sealed image stored in the cluster as a blob, and the blob's key.
 #[derive(Clone)]
 pub struct KeptCopy {
     file: KeptFile,
@@ -34,19 +34,16 @@ fn hash_of(file: &SealedFile) -> FileHash {
 }
 
 impl Person {
-    /// Asks the owner of a locked picture for views.
-    ///
-    /// # Errors
-    /// No answer, or a refusal.
+    /// Requests views of a sealed image from its owner.
     pub async fn request_views(&self, file: &SealedFile, views: u64) -> Result<LetterAnswer, PeopleError> {
         self.write(&LetterRequest::Request { header: file.coded(), views }).await
     }
 
-    /// Has the cluster keep a locked picture of this user, so that its readers get it while this machine is off, and what they may see of
-    /// it before. Returns nothing if the cluster does not keep pictures, because its upgrade is not finished or its settings say so.
+    /// Uploads a sealed image and its preview metadata as a blob, so that recipients can fetch it while this machine is
+    /// offline. Returns `None` if blob storage is disabled or the cluster has not finished upgrading.
     ///
     /// # Errors
-    /// No answer, or a refusal: the disks are full, for example.
+    /// Fails if no node responds or the upload is rejected, e.g. because the disks are full.
     pub async fn keep(&self, file: &SealedFile, glimpse: &Glimpse) -> Result<Option<KeptCopy>, PeopleError> {
         if !self.about.keeps_pictures {
             return Ok(None);
@@ -57,18 +54,12 @@ impl Person {
         Ok(Some(KeptCopy { file: kept, key }))
     }
 
-    /// Offers a locked picture of this user to another user, who fetches it from this machine.
-    ///
-    /// # Errors
-    /// No answer, or a refusal.
+    /// Offers a sealed image to another user, who fetches it from this machine.
     pub async fn offer(&self, file: &SealedFile, to: UserId) -> Result<LetterAnswer, PeopleError> {
         self.write_offer(file, to, None).await
     }
 
-    /// Like [`offer`](Self::offer), but the reader gets the copy that the cluster keeps, if there is one.
-    ///
-    /// # Errors
-    /// No answer, or a refusal.
+    /// Like [`offer`](Self::offer), but the recipient fetches the uploaded blob if there is one.
     pub async fn offer_copy(
         &self,
         file: &SealedFile,
@@ -77,7 +68,7 @@ impl Person {
     ) -> Result<LetterAnswer, PeopleError> {
         let kept = copy.and_then(|KeptCopy { file: kept, key }| {
             let purpose = SealedFor::SecondKey { cluster: self.about.cluster_id, image: file.image, user: to.id };
-            // Nodes register no key to which nothing can be sealed.
+            // Sealing cannot fail here, because nodes reject invalid public keys at registration.
             let sealed = seal(&key.0, &to.keys.agreement, &purpose)?;
             Some(KeptOffer { file: *kept, key: BASE64_STANDARD.encode(sealed) })
         });
@@ -94,7 +85,7 @@ impl Person {
         self.write(&LetterRequest::Offer { header: file.coded(), to, bytes, hash, kept }).await
     }
 
-    /// Opens the key of the second lock in an offer to this user. None if it is not for the keys that are here.
+    /// Unseals the blob key in an offer. Returns `None` if it was not sealed to any of the user's local keys.
     pub fn second_key(&self, image: ImageId, kept: &KeptOffer) -> Option<SecondKey> {
         let purpose = SealedFor::SecondKey { cluster: self.about.cluster_id, image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&kept.key).ok()?;
@@ -102,27 +93,21 @@ impl Person {
         Some(SecondKey(key.try_into().ok()?))
     }
 
-    /// Writes a letter or answers one.
-    ///
-    /// # Errors
-    /// No answer, or a refusal.
+    /// Creates or responds to an inbox item.
     pub async fn write(&self, request: &LetterRequest) -> Result<LetterAnswer, PeopleError> {
         Ok(self.cluster.write_letter(self.signer(), fresh_id(), request).await?)
     }
 
-    /// All letters that this user has written and received, the oldest first.
-    ///
-    /// # Errors
-    /// No answer, or the user's files on this machine cannot be read.
+    /// Returns all inbox items that the user has sent or received, oldest first.
     pub async fn letters(&self) -> Result<Vec<ReadLetter>, PeopleError> {
         let letters = self.cluster.letters(self.signer()).await?;
         self.read(letters)
     }
 
-    /// Returns the letter with this number.
+    /// Returns the inbox item with the given number.
     ///
     /// # Errors
-    /// As [`letters`](Self::letters); [`PeopleError::NoSuchLetter`].
+    /// Returns [`PeopleError::NoSuchLetter`] if it does not exist.
     pub async fn letter(&self, number: u64) -> Result<ReadLetter, PeopleError> {
         let found = self.cluster.letter(self.signer(), number).await?;
         self.read(found.into_iter().collect())?.pop().ok_or(PeopleError::NoSuchLetter { number })

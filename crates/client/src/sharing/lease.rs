@@ -1,4 +1,4 @@
-//! Leases: views that are paid in advance, for use where no node can be reached. Unused views can be returned.
+//! Leases: reserving views for offline use and returning unused ones.
 
 use std::time::Duration;
 
@@ -12,21 +12,22 @@ use super::{PeopleError, Person, SealedFile};
 use crate::api::{ClientError, fresh_id};
 use crate::keystore::{JournalEntry, Lease, LeaseStore};
 
-/// Leased views that are now stored on this machine.
+/// The result of a lease that has been stored locally.
 pub struct Leased {
-    /// Until when the views may be used.
+    /// When the lease expires.
     pub until: Date,
-    /// What the cluster has answered.
+    /// The cluster's response.
     pub answer: RightsAnswer,
 }
 
 impl Person {
-    /// Leases views of a picture. If an earlier lease of it has no answer yet, that one is finished instead, so that it is not paid twice.
+    /// Leases views of an image. A pending lease request for the image is resumed instead, so that it is not charged
+    /// twice.
     ///
     /// # Errors
-    /// [`PeopleError::UnfinishedLease`] if the earlier lease was for other views or another time; or another [`PeopleError`].
+    /// Returns [`PeopleError::UnfinishedLease`] if the pending request has a different view count or duration.
     pub async fn lease(&self, file: &SealedFile, views: u64, time: Duration) -> Result<Leased, PeopleError> {
-        // Open the store first: a lease that cannot be stored must not be paid for.
+        // Open the store first, to avoid paying for a lease that cannot be saved.
         let store = LeaseStore::of(&self.identity)?;
         let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let action = ImageAction::Lease { views, for_ms };
@@ -53,14 +54,11 @@ impl Person {
         Ok(Leased { until, answer })
     }
 
-    /// Returns leased views to the cluster, and says how many. If an earlier return is unfinished, that one is continued instead, with its
-    /// own number of views.
-    ///
-    /// # Errors
-    /// [`PeopleError`].
+    /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,
+    /// with its original view count.
     pub async fn give_back(&self, file: &SealedFile, views: u64) -> Result<(u64, RightsAnswer), PeopleError> {
         let store = LeaseStore::of(&self.identity)?;
-        // The views are gone from this machine before the cluster has them again, so that nobody spends them twice.
+        // Remove the views locally before the cluster credits them, to prevent double spending.
         let (lease, id, returned) = store.begin_return(file.image, views, Date(unix_millis()), fresh_id())?;
         let action = ImageAction::Return { lease: lease.id, views: returned };
         match self.cluster.act(self.signer(), id, &file.request(action)).await {
@@ -69,7 +67,7 @@ impl Person {
                 Ok((returned, answer))
             }
             Err(error) => {
-                // Only this refusal proves that no earlier attempt has returned the views already.
+                // Only a conflict proves that no earlier attempt returned the views.
                 if error.refusal() == Some(ProblemCode::Conflict) {
                     store.end_return(file.image, id, false)?;
                 }
@@ -79,7 +77,7 @@ impl Person {
     }
 }
 
-/// Whether the ledger itself has refused, rather than a node that may lack a key or lag behind.
+/// Whether the ledger rejected the request, as opposed to a node that may be lagging or missing a key.
 fn is_final(error: &ClientError) -> bool {
     use ProblemCode::{BadRequest, Conflict, Denied, NotFound};
     matches!(error.refusal(), Some(BadRequest | Conflict | Denied | NotFound))

@@ -1,43 +1,45 @@
-//! What users do with pictures: register, lock, view, grant, lease. Their keys are on this machine, and all their requests are signed.
+//! User operations on images: register, seal, view, grant and lease. Keys are stored locally, and every request is
+//! signed.
 //!
-//! A [`Person`] is a user with keys here. Code that has only a [`Signer`], such as the demo's readers, uses [`lock`], [`ask`] and the calls
-//! of [`Cluster`].
+//! A [`Person`] is a user whose keys are on this machine. Code that has only a [`Signer`], such as the demo's
+//! recipients, uses [`lock`], [`ask`] and the methods of [`Cluster`].
 //!
-//! # The journey of one view
+//! # Life cycle of a view
 //!
-//! A view is one opening of a sealed picture; all but the owner's are counted. Leased views are spent without asking a node. `image/mod.rs`
-//! says what header and wrap are.
+//! A view is one opening of a sealed image. All views except the owner's are counted. Leased views are spent without
+//! contacting a node. See `image/mod.rs` for the header and the wrap.
 //!
 //! ```text
-//! client (bob)                  node 2 (was asked)                node 1 (leads)            a majority
-//!   │ 1 journal the id, open the output                              │                         │
+//! client (bob)                  node 2 (receiver)                 node 1 (leader)           quorum
+//!   │ 1 journal the ID, open the output                              │                         │
 //!   │ 2 header + signature ────────▶│ 3 signature, cluster, wrap     │                         │
 //!   │                               │ 4 View{image, terms} ─────────▶│ 5 entry ───────────────▶│
 //!   │                               │                                │ 6 apply: keys, clock, right, quota
-//!   │                               │ ◀── 7 left, bob's present keys │
+//!   │                               │ ◀── 7 left, bob's current keys │
 //!   │ ◀── 9 key, sealed to bob ──── │ 8 HPKE
-//!   │ 10 decrypt here, rename the output, forget the journal
+//!   │ 10 unseal locally, rename the output, clear the journal entry
 //! ```
 //!
-//! 1. Before anything is spent, the request id is on bob's disk, and the output file is open (`client/people/keys/journal.rs`).
-//! 2. The client sends the header, not the picture, with a signature (`identity/signed.rs`).
-//! 3. Any node checks the signature against the users in its copy of the ledger, and opens the wrap. The node believes only the wrap about
-//!    the image: it refuses a header that is altered, forged, under a retired key or of another cluster, and proposes nothing to Raft
-//!    (`node/rights.rs`).
-//! 4. The command names image (BLAKE3-256 of the header), user, key id, time and, unless the ledger has a record of the image, the wrap's
-//!    terms (owner, rights, expiry). The leader takes it from members only, on a connection of its own (`raft/forward.rs`).
-//! 5. The leader only puts commands in order: this one becomes a log entry like any other write.
-//! 6. `apply` (`core/ledger/images.rs`) first checks whether the signature was made at about the time of the entry, and whether its keys
-//!    are still bob's. Only then does it check whether the id was answered before, and after that the right, expiry and quota. The first
-//!    permitted command creates the image's record from the wrap's terms. Each command that is done becomes a link in the image's audit
-//!    chain, which also remembers the id.
-//! 7. The leader answers with the number of views left and with bob's keys as of this entry, which the node that was asked may not have
-//!    applied yet.
-//! 8. The node that was asked seals the key of the picture to these keys (HPKE). So if bob has new keys by then, only they open a repeated
-//!    answer.
-//! 9. The sealed key goes to the client; nobody else can open it.
-//! 10. The client opens the key, decrypts the picture, gives the output its name, and only then takes the request id out of the journal
-//!     (`client/people/view.rs`).
+//! 1. Before spending anything, the client persists the request ID and opens the output file (`keystore/journal.rs`).
+//! 2. The client sends the signed header, not the image (`identity/request_signing.rs`).
+//! 3. The receiving node verifies the signature against its ledger replica and unseals the wrap, its only trusted
+//!    source of information about the image. It rejects a header that is tampered with, forged, sealed under a retired
+//!    key or from another cluster, without proposing anything to Raft (`services/rights.rs`).
+//! 4. The command contains the image ID (BLAKE3-256 of the header), user, key ID and timestamp. If the ledger has no
+//!    record of the image, it also contains the wrap's terms (owner, rights, expiry). The leader accepts commands only
+//!    from members, over a dedicated connection (`raft/forward.rs`).
+//! 5. The leader only orders commands: it appends this one to the log like any other write.
+//! 6. `apply` (`crates/core/src/ledger/images.rs`) first checks that the signature's timestamp is close to the entry's
+//!    and that the signing keys are still bob's. It then deduplicates by request ID, and finally checks the right,
+//!    expiry and quota. The first authorized command creates the image's record from the wrap's terms. Each applied
+//!    command is appended to the image's audit chain, along with its ID.
+//! 7. The leader responds with the remaining views and with bob's keys as of this entry, which the receiving node may
+//!    not have applied yet.
+//! 8. The receiving node seals the image key to those keys (HPKE). If bob has rotated keys by then, only the new keys
+//!    can unseal a replayed response.
+//! 9. The sealed key is returned to the client, and only bob can unseal it.
+//! 10. The client unseals the key and the image, renames the output file, and only then removes the request ID from the
+//!     journal (`sharing/view.rs`).
 
 pub mod albums;
 pub mod audit;
@@ -75,20 +77,18 @@ use crate::api::{ClientError, Cluster, Signer, fresh_id};
 use crate::keystore::{AskPassphrase, Identity, KeyStore};
 use audit::ReportedImage;
 
-/// A user at a cluster, with keys on this machine.
+/// A cluster connection authenticated with a user's local keys.
 pub struct Person {
     pub cluster: Cluster,
-    /// What the cluster says about itself.
+    /// The cluster's ID, public key and capabilities.
     pub about: ClusterIdentity,
     /// The user's keys.
     pub identity: Identity,
 }
 
 impl Person {
-    /// Opens the keys of `user` for this cluster. Without a name, opens the only keys that are here.
-    ///
-    /// # Errors
-    /// [`PeopleError`].
+    /// Opens a session with the keys of `user`. If `user` is `None`, exactly one user must have local keys for this
+    /// cluster.
     pub async fn open(
         cluster: Cluster,
         about: ClusterIdentity,
@@ -98,7 +98,7 @@ impl Person {
     ) -> Result<Person, PeopleError> {
         let identity = keys_of(store, about.cluster_id, user, ask)?;
         let mut person = Person { cluster, about, identity };
-        // A program may have ended in the middle of a key rotation. Then the cluster says whether it has the new keys.
+        // A process may have crashed during a key rotation. Finish the rotation if the cluster has the new keys.
         if person.has_rotated().await? {
             person.identity.finish_rotation()?;
         }
@@ -106,7 +106,7 @@ impl Person {
         Ok(person)
     }
 
-    /// Uses earlier keys of the user if the cluster knows only those, because it was restored from a backup.
+    /// Falls back to replaced keys if the cluster was restored from a backup that predates the current ones.
     async fn go_back_with_the_cluster(&mut self) -> Result<(), PeopleError> {
         if !self.identity.has_replaced() || self.is_known(self.signer()).await? {
             return Ok(());
@@ -121,7 +121,7 @@ impl Person {
         Ok(())
     }
 
-    /// Whether these are the user's keys for the cluster.
+    /// Whether the signer's keys are the ones registered for the user.
     async fn is_known(&self, signer: &Signer) -> Result<bool, PeopleError> {
         match self.cluster.user(Some(signer), fresh_id(), &signer.user.to_string()).await {
             Ok(known) => Ok(known.is_some_and(|known| known.keys == signer.keys())),
@@ -134,10 +134,10 @@ impl Person {
         self.identity.signer()
     }
 
-    /// Returns the id of a user, given by name or id. An id is returned as it is, without asking the cluster.
+    /// Resolves a name or ID to a user ID. An ID is returned without contacting the cluster.
     ///
     /// # Errors
-    /// [`PeopleError::NoSuchUser`], or no answer.
+    /// Returns [`PeopleError::NoSuchUser`] if the name is unknown.
     pub async fn user(&self, name_or_id: &str) -> Result<UserId, PeopleError> {
         if let Ok(user) = name_or_id.parse() {
             return Ok(user);
@@ -146,10 +146,10 @@ impl Person {
         self.find(name_or_id).await?.map(|user| user.id).ok_or_else(no_such_user)
     }
 
-    /// Like [`user`](Self::user), for a user who is to get views: refuses the name of an expelled user.
+    /// Like [`user`](Self::user), but also rejects the name of an expelled user.
     ///
     /// # Errors
-    /// [`PeopleError::NoReader`], or no answer.
+    /// Returns [`PeopleError::NoReader`] if the user is unknown or expelled.
     pub async fn reader(&self, name_or_id: &str) -> Result<UserId, PeopleError> {
         if let Ok(user) = name_or_id.parse() {
             return Ok(user);
@@ -158,10 +158,10 @@ impl Person {
         reader(name_or_id, found).map(|user| user.id).map_err(PeopleError::NoReader)
     }
 
-    /// Returns a user with the present keys, given by name or id.
+    /// Fetches a user's record, including the current keys, by name or ID.
     ///
     /// # Errors
-    /// [`PeopleError::NoSuchUser`], or no answer.
+    /// Returns [`PeopleError::NoSuchUser`] if the user is unknown.
     pub async fn known(&self, name_or_id: &str) -> Result<User, PeopleError> {
         self.find(name_or_id).await?.ok_or_else(|| PeopleError::NoSuchUser { name: name_or_id.to_owned() })
     }
@@ -170,10 +170,10 @@ impl Person {
         Ok(self.cluster.user(Some(self.signer()), fresh_id(), name_or_id).await?)
     }
 
-    /// Returns the ids of the users who are to get views, and how many each one gets.
+    /// Resolves recipients to a map from user ID to view quota.
     ///
     /// # Errors
-    /// [`PeopleError::NoReader`], [`PeopleError::NamedTwice`], or no answer.
+    /// Returns [`PeopleError::NoReader`] for an invalid recipient and [`PeopleError::NamedTwice`] for a duplicate.
     pub async fn readers(&self, to: &[(String, u64)]) -> Result<BTreeMap<UserId, u64>, PeopleError> {
         let mut readers = BTreeMap::new();
         for (name, views) in to {
@@ -184,10 +184,7 @@ impl Person {
         Ok(readers)
     }
 
-    /// Looks up the names of these users, as far as the cluster knows them.
-    ///
-    /// # Errors
-    /// No answer.
+    /// Looks up display names for `users`, skipping unknown IDs.
     pub async fn names(&self, users: impl IntoIterator<Item = UserId>) -> Result<Names, PeopleError> {
         let mut names = BTreeMap::new();
         let mut unknown = BTreeSet::new();
@@ -197,7 +194,7 @@ impl Person {
                 None => _ = unknown.insert(user),
             }
         }
-        // Rights name links as they name users. Those that are over are known here only.
+        // Share links appear in rights like users do. Expired links are recorded only in the local catalog.
         if !unknown.is_empty() {
             let links = self.identity.pictures()?.into_iter().filter_map(|kept| kept.link);
             let links = links.filter(|(id, _)| unknown.contains(id));
@@ -211,10 +208,10 @@ impl Person {
         Ok(Names(names))
     }
 
-    /// Performs an action on the rights to a picture.
+    /// Applies an action to an image's rights.
     ///
     /// # Errors
-    /// As [`Cluster::act`].
+    /// See [`Cluster::act`].
     pub async fn act(
         &self,
         file: &SealedFile,
@@ -224,10 +221,10 @@ impl Person {
         self.cluster.act(self.signer(), id, &file.request(action)).await
     }
 
-    /// Sets how many views of a locked picture these users have left. Repeating this call gives nobody more views.
+    /// Sets each recipient's remaining views of a sealed image. Idempotent.
     ///
     /// # Errors
-    /// As [`act`](Self::act).
+    /// See [`act`](Self::act).
     pub async fn allow(&self, file: &SealedFile, readers: &BTreeMap<UserId, u64>) -> Result<(), ClientError> {
         for (user, views) in readers {
             self.act(file, ImageAction::SetQuota { user: *user, left: *views }, fresh_id()).await?;
@@ -235,23 +232,20 @@ impl Person {
         Ok(())
     }
 
-    /// Returns everything that the cluster reports to the owner of a picture.
+    /// Fetches an image's rights and full audit chain.
     ///
     /// # Errors
-    /// [`PeopleError::NotTheOwner`], or no answer.
+    /// Returns [`PeopleError::NotTheOwner`] if the user does not own the image.
     pub async fn told(&self, file: &SealedFile) -> Result<ReportedImage, PeopleError> {
         self.cluster.told(self.signer(), file).await?.ok_or(PeopleError::NotTheOwner)
     }
 
-    /// Replaces the user's keys by new ones, at the cluster and on this machine.
-    ///
-    /// # Errors
-    /// The cluster does not take them, or they cannot be stored.
+    /// Rotates the user's keys, both in the cluster and locally.
     pub async fn rotate_keys(&mut self) -> Result<UserKeys, PeopleError> {
         let to = self.identity.prepare_rotation()?;
         if let Err(error) = self.cluster.rotate_keys(self.signer(), fresh_id(), to).await {
-            // An earlier attempt may have succeeded, and its answer was lost. The retry is then refused, because the old keys that sign it
-            // no longer count.
+            // If an earlier attempt succeeded but its response was lost, the retry is rejected because it is signed
+            // with the old keys.
             if !self.has_rotated().await? {
                 return Err(error.into());
             }
@@ -260,7 +254,7 @@ impl Person {
         Ok(to)
     }
 
-    /// Whether the cluster already has the new keys of an unfinished rotation.
+    /// Whether the cluster already has the new keys of a pending rotation.
     async fn has_rotated(&self) -> Result<bool, PeopleError> {
         match self.identity.next_signer() {
             Some(next) => self.is_known(&next).await,
@@ -269,10 +263,10 @@ impl Person {
     }
 }
 
-/// Loads the keys of `user` for this cluster; upper and lower case are the same. Without a name, loads the only keys that are here.
+/// Loads the keys of `user` (case-insensitive) for `cluster`. If `user` is `None`, loads the only local user's keys.
 ///
 /// # Errors
-/// There are none, or several, or they cannot be read.
+/// Fails if the keys are missing, ambiguous or unreadable.
 pub fn keys_of(
     store: &KeyStore,
     cluster: ClusterId,
@@ -291,11 +285,11 @@ pub fn keys_of(
     Ok(store.load(cluster, &name, ask)?)
 }
 
-/// The names of users, to be shown to people.
+/// Display names by user ID.
 pub struct Names(BTreeMap<UserId, String>);
 
 impl Names {
-    /// The name of a user, or the id if the name is unknown.
+    /// Returns the user's name, or the ID if the name is unknown.
     pub fn of(&self, user: UserId) -> String {
         self.0.get(&user).cloned().unwrap_or_else(|| user.to_string())
     }

@@ -1,5 +1,5 @@
-//! Writes results to files, pipes and stdout. Nothing is overwritten unasked, no partial file is left behind, but for a hidden one after
-//! `kill -9`, and an existing file keeps its kind and its mode.
+//! Safe output to files, pipes and stdout. Files are overwritten only on request and keep their type and mode. No
+//! partial file is left behind, except for a hidden temporary file after `kill -9`.
 
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::fs::sync_name;
 use thiserror::Error;
 
-/// Why a result cannot be written to its destination.
+/// An error from writing to a destination.
 #[derive(Debug, Error)]
 pub enum SinkError {
     #[error("cannot {what} {}: {source}; choose another {instead}", .path.display())]
@@ -20,51 +20,51 @@ pub enum SinkError {
     Directory { path: PathBuf },
     #[error("the result is no text for a terminal: name a file, or pipe the output into a program")]
     Terminal,
-    /// The reader of the pipe has closed it.
+    /// The read end of the pipe was closed.
     #[error("nobody reads the result")]
     Closed,
 }
 
-/// Where a result goes.
+/// An output destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sink {
     /// Standard output.
     Stdout,
-    /// A pipe or a device, which is written into.
+    /// A pipe or device, written in place.
     Stream(PathBuf),
     /// A file that must not exist yet.
     New(PathBuf),
-    /// The first of `a.png`, `a-2.png`, `a-3.png` and so on that does not exist.
+    /// The first unused name among `a.png`, `a-2.png`, `a-3.png`, etc.
     Numbered(PathBuf),
-    /// A file that is replaced if it exists. If it is a symbolic link, the file that it points to is replaced.
+    /// A file that is replaced if it exists. Symbolic links are followed.
     Replace(PathBuf),
 }
 
-/// Who may read a new file.
+/// The permissions of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
-    /// The user's usual permissions (umask). A file that replaces another one takes over the access rights of that one.
+    /// Default permissions (umask), or those of the file being replaced.
     Usual,
-    /// The user alone.
+    /// Owner only.
     Private,
 }
 
-/// Whether existing files are replaced.
+/// Whether to overwrite existing files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
-    /// No: they stay, and nothing is written.
+    /// Leave the existing file untouched.
     Refuse,
-    /// Yes.
+    /// Overwrite the existing file.
     Replace,
 }
 
 impl Sink {
-    /// Checks before any work is done that the result can go where the user wants it.
+    /// Validates the destination before any work is done.
     pub fn check(path: &Path, existing: Existing) -> Result<Sink, SinkError> {
         if ["-", "/dev/stdout"].iter().any(|stdout| path == Path::new(stdout)) {
             return Ok(Sink::Stdout);
         }
-        // `metadata` follows links, so this is the kind of what they lead to.
+        // `metadata` follows symlinks, so this is the target's file type.
         match fs::metadata(path).map(|there| there.file_type()) {
             Ok(kind) if kind.is_dir() => {
                 return Err(SinkError::Directory { path: path.to_owned() });
@@ -72,8 +72,8 @@ impl Sink {
             Err(error) if error.kind() == ErrorKind::NotFound && !lies_in_a_directory(path) => {
                 return Err(cannot_write(path)(error));
             }
-            // Writing into a pipe or a terminal destroys nothing. Writing to a disk device destroys everything on it, so that needs
-            // `Existing::Replace`.
+            // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it
+            // requires `Existing::Replace`.
             Ok(kind) if kind.is_fifo() || kind.is_char_device() => return Ok(Sink::Stream(path.to_owned())),
             Ok(kind) if !kind.is_file() && existing == Existing::Replace => return Ok(Sink::Stream(path.to_owned())),
             _ => {}
@@ -85,7 +85,7 @@ impl Sink {
         }
     }
 
-    /// Like [`check`](Self::check), for results that do not belong in a terminal, such as a picture.
+    /// Like [`check`](Self::check), but rejects a terminal. Use it for binary output such as images.
     pub fn check_picture(path: &Path, existing: Existing) -> Result<Sink, SinkError> {
         let sink = Sink::check(path, existing)?;
         if sink == Sink::Stdout && io::stdout().is_terminal() {
@@ -94,7 +94,7 @@ impl Sink {
         Ok(sink)
     }
 
-    /// For a result whose name the user did not choose: if the file exists already, the result gets the next number.
+    /// Creates a sink for a default file name, which gets a numeric suffix if it is taken and overwriting is off.
     pub fn by_default(path: PathBuf, existing: Existing) -> Sink {
         match existing {
             Existing::Refuse => Sink::Numbered(path),
@@ -102,12 +102,12 @@ impl Sink {
         }
     }
 
-    /// Opens the destination, before something is spent on the content, such as a view.
+    /// Opens the destination. Call this before costly work, such as spending a view.
     pub fn open(&self) -> Result<Draft, SinkError> {
         self.open_for(Access::Usual)
     }
 
-    /// Like [`open`](Self::open), but only the user can read the file.
+    /// Like [`open`](Self::open), but the file is readable only by its owner.
     pub fn open_private(&self) -> Result<Draft, SinkError> {
         self.open_for(Access::Private)
     }
@@ -124,21 +124,21 @@ impl Sink {
         }
     }
 
-    /// Writes the whole result, or nothing, and says where it is now.
+    /// Writes `bytes` atomically and returns the final destination.
     pub fn write(&self, bytes: &[u8]) -> Result<Sink, SinkError> {
         self.open()?.finish(bytes, self, false)
     }
 
-    /// Deletes a result that was just written as a new file. A result that has replaced another file stays, because the old content is
-    /// gone.
+    /// Deletes a newly created file. A file that replaced another is left in place, since the old contents cannot be
+    /// restored.
     pub fn take_back(&self) {
         if let Sink::New(path) = self {
-            // An error here is ignored: the caller already has another one to report.
+            // Best effort: the caller is already reporting another error.
             let _ = fs::remove_file(path);
         }
     }
 
-    /// The path, if the result goes into a file.
+    /// The path, if the destination is a regular file.
     pub fn file(&self) -> Option<&Path> {
         match self {
             Sink::Stdout | Sink::Stream(_) => None,
@@ -146,7 +146,7 @@ impl Sink {
         }
     }
 
-    /// The destination's name in messages.
+    /// The destination's display name.
     pub fn name(&self) -> String {
         match self {
             Sink::Stdout => "stdout".into(),
@@ -157,17 +157,17 @@ impl Sink {
     }
 }
 
-/// An open destination whose content is not complete yet.
+/// An open destination that has not been completely written yet.
 pub enum Draft {
     /// Standard output.
     Stdout,
     /// A pipe or a device.
     Stream(File),
-    /// A file that gets its final name only when it is complete.
+    /// A temporary file that is renamed on completion.
     File(Temporary),
 }
 
-/// A file under a temporary name, in the directory of its final one. If it is dropped unfinished, it is deleted.
+/// A temporary file in the destination directory, deleted on drop unless it was published.
 pub struct Temporary {
     path: PathBuf,
     file: File,
@@ -175,7 +175,7 @@ pub struct Temporary {
 }
 
 impl Draft {
-    /// Writes a part of the content, for results that are never in memory as a whole. [`publish`](Self::publish) completes them.
+    /// Appends a chunk of streamed output. Call [`publish`](Self::publish) to finish.
     pub fn add(&mut self, bytes: &[u8], sink: &Sink) -> Result<(), SinkError> {
         let written = match self {
             Draft::Stdout => {
@@ -187,7 +187,7 @@ impl Draft {
         written.map_err(closed_or_cannot_write(Path::new(&sink.name())))
     }
 
-    /// Writes the content, or the rest of it, and gives the file its final name. Both are durable when this returns.
+    /// Writes the remaining bytes and moves the file to its final name. Both steps are fsynced.
     pub fn publish(self, bytes: &[u8], sink: &Sink) -> Result<Sink, SinkError> {
         self.finish(bytes, sink, true)
     }
@@ -197,7 +197,7 @@ impl Draft {
             (Draft::File(temporary), Sink::New(path) | Sink::Numbered(path) | Sink::Replace(path)) => {
                 temporary.finish(bytes, sink, path, is_durable)
             }
-            // The destination was a file when it was opened, and is a pipe now.
+            // The destination changed from a file to a pipe after it was opened.
             (Draft::File(_), Sink::Stdout | Sink::Stream(_)) => sink.write(bytes),
             (mut draft, _) => draft.add(bytes, sink).map(|()| sink.clone()),
         }
@@ -206,8 +206,8 @@ impl Draft {
 
 impl Temporary {
     fn beside(path: &Path, access: Access) -> Result<Temporary, SinkError> {
-        // The name is random, because a killed program leaves its file behind. It is short, because the result's own name may already be as
-        // long as a name can be.
+        // The name is random because a killed process leaves its file behind. It omits the final name, which may
+        // already be at the length limit.
         let temporary = path.with_file_name(format!(".image-cloud-{:016x}.part", rand::random::<u64>()));
         let mode = if access == Access::Private { 0o600 } else { 0o666 };
         let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temporary);
@@ -217,7 +217,8 @@ impl Temporary {
     fn finish(mut self, bytes: &[u8], sink: &Sink, named: &Path, is_durable: bool) -> Result<Sink, SinkError> {
         let real = if let Sink::Replace(_) = sink { behind_links(named) } else { named.to_owned() };
         if real.parent() != self.path.parent() {
-            // The default name is a link into another directory: start again there, with a copy of the content so far.
+            // The default name is a symlink into another directory, so copy the partial contents to a temporary file
+            // there.
             let mut elsewhere = Temporary::beside(&real, self.access)?;
             let copied = File::open(&self.path).and_then(|mut begun| io::copy(&mut begun, &mut elsewhere.file));
             copied.map_err(cannot_write(named))?;
@@ -255,10 +256,10 @@ impl Drop for Temporary {
     }
 }
 
-/// Gives a finished file the first of `a.png`, `a-2.png` and so on that is free, and takes its old name away.
+/// Moves a completed file to the first unused name among `a.png`, `a-2.png`, etc.
 ///
 /// # Errors
-/// The system refuses; the file keeps its old name.
+/// On failure, the file keeps its old name.
 pub fn name_finished(file: &Path, wanted: &Path) -> Result<PathBuf, SinkError> {
     let name = take_next_name(file, wanted).map_err(cannot_write(wanted))?;
     // After a rename there is nothing to remove.
@@ -266,7 +267,7 @@ pub fn name_finished(file: &Path, wanted: &Path) -> Result<PathBuf, SinkError> {
     Ok(name)
 }
 
-/// Gives the file the first numbered name that is free.
+/// Gives the file the first unused numbered name.
 fn take_next_name(file: &Path, wanted: &Path) -> io::Result<PathBuf> {
     let mut number = 1;
     loop {
@@ -278,12 +279,12 @@ fn take_next_name(file: &Path, wanted: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Gives the file this name, but never replaces a file that exists, even one created since the check. The file may keep its old name as
-/// well.
+/// Gives the file a new name without overwriting an existing file, even one created concurrently. The old name may
+/// remain as a hard link.
 fn take_free_name(file: &Path, name: &Path) -> io::Result<()> {
     match fs::hard_link(file, name) {
         Ok(()) => return Ok(()),
-        // Some file systems have no hard links. There an empty file reserves the name.
+        // On file systems without hard links, reserve the name with an empty file.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
             OpenOptions::new().create_new(true).write(true).open(name)?;
         }
@@ -292,13 +293,13 @@ fn take_free_name(file: &Path, name: &Path) -> io::Result<()> {
     fs::rename(file, name)
 }
 
-/// The default name for the locked picture of `original`.
+/// Returns the default file name for the sealed version of `original`.
 pub fn locked_name(original: &Path) -> String {
     let stem = original.file_stem().map_or_else(String::new, |stem| stem.to_string_lossy().into_owned());
     fitting(&format!("locked_{stem}.png"))
 }
 
-/// `a.png`, `a-2.png`, `a-3.png`.
+/// Adds a numeric suffix: `a.png`, `a-2.png`, `a-3.png`.
 pub fn numbered(path: &Path, number: u32) -> PathBuf {
     if number == 1 {
         return path.to_owned();
@@ -312,7 +313,8 @@ pub fn numbered(path: &Path, number: u32) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// Shortens a file name so that every file system takes it, with room for a number. The limit is in bytes, and the extension stays.
+/// Truncates a file name to a portable length in bytes, preserving the extension and leaving space for a numeric
+/// suffix.
 pub fn fitting(name: &str) -> String {
     const LONGEST: usize = 240;
     const LONGEST_EXTENSION: usize = 16;
@@ -326,8 +328,8 @@ pub fn fitting(name: &str) -> String {
     format!("{}{extension}", &stem[..stem.floor_char_boundary(LONGEST - extension.len())])
 }
 
-/// Whether the user named a directory for the results. That is a directory that exists, or a path with a slash at its end, which is then
-/// created.
+/// Returns whether `path` denotes an output directory: either an existing directory, or a path with a trailing slash,
+/// which is created.
 pub fn is_directory(path: &Path) -> Result<bool, SinkError> {
     if !path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         return Ok(path.is_dir());
@@ -337,9 +339,9 @@ pub fn is_directory(path: &Path) -> Result<bool, SinkError> {
     Ok(true)
 }
 
-/// Follows symbolic links to the final path, whether a file is there or not.
+/// Resolves symbolic links, even if the final target does not exist.
 fn behind_links(path: &Path) -> PathBuf {
-    // The system follows no more links than this.
+    // Matches the kernel's limit.
     const MOST_LINKS: usize = 40;
     let mut path = path.to_owned();
     for _ in 0..MOST_LINKS {
@@ -354,8 +356,7 @@ fn lies_in_a_directory(path: &Path) -> bool {
     path.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir())
 }
 
-/// Gives the new file the group, the mode and, if possible, the owner of the old one. So nobody can read the new file who could not read
-/// the old one.
+/// Copies the group, mode and, if possible, owner of the old file, so that replacing a file never widens access.
 fn copy_access(file: &File, old: &Metadata) -> io::Result<()> {
     let new = file.metadata()?;
     let mut mode = old.mode() & 0o777;
@@ -363,7 +364,7 @@ fn copy_access(file: &File, old: &Metadata) -> io::Result<()> {
         mode &= 0o707;
     }
     if new.uid() != old.uid() {
-        // Only root may give files away.
+        // Only root can change a file's owner.
         let _ = fchown(file, Some(old.uid()), None);
     }
     file.set_permissions(Permissions::from_mode(mode))

@@ -1,4 +1,4 @@
-//! The pictures of an owner: those that have a record in the ledger, and those that nobody has opened yet.
+//! Lists and opens a user's own images, including those that have never been opened and so have no ledger record.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,11 @@ use super::{PeopleError, Person, SealedFile};
 use crate::api::fresh_id;
 use crate::keystore::KeptPicture;
 
-/// How many pictures the cluster is asked about at the same time.
+/// The maximum number of concurrent rights queries.
 const AT_ONCE: usize = 16;
 
 impl Person {
-    /// Returns the pictures that this user has locked on this machine, and those locked elsewhere that somebody has opened.
-    ///
-    /// # Errors
-    /// No answer, or the user's files on this machine cannot be read.
+    /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
     pub async fn images(&self, limits: &Limits) -> Result<Vec<OwnedImage>, PeopleError> {
         let mut images = self.cluster.images(self.signer(), fresh_id()).await?;
         let known: BTreeSet<ImageId> = images.iter().map(|image| image.image).collect();
@@ -28,10 +25,11 @@ impl Person {
         Ok(images)
     }
 
-    /// Opens a picture of this user, which is not counted.
+    /// Opens one of the user's own images. The owner's views are not counted.
     ///
     /// # Errors
-    /// [`PeopleError::NotTheOwner`]: then no view is spent. Otherwise as [`open_picture`](Self::open_picture).
+    /// Returns [`PeopleError::NotTheOwner`], without spending a view, if the user is not the owner. See also
+    /// [`open_picture`](Self::open_picture).
     pub async fn open_own(&self, file: &SealedFile) -> Result<Vec<u8>, PeopleError> {
         if self.cluster.look(self.signer(), fresh_id(), &file.look(u64::MAX)).await?.owned.is_none() {
             return Err(PeopleError::NotTheOwner);
@@ -42,7 +40,7 @@ impl Person {
         Ok(original)
     }
 
-    /// Returns the kept pictures that have no record in the ledger yet. Their rights are still those in their headers.
+    /// Queries catalog entries that have no ledger record yet. Their rights are still those in the header.
     async fn unopened(
         &self,
         kept: impl Iterator<Item = &KeptPicture>,
@@ -57,7 +55,7 @@ impl Person {
                 Ok(Look { image, expires, owned: Some(OwnersLook { rights, entries, .. }), .. }) => {
                     images.push(OwnedImage { image, expires, rights, entries });
                 }
-                // Nobody can open this picture any more, for example because its key was retired.
+                // The image can no longer be opened, e.g. because its key was retired.
                 Ok(_) => {}
                 Err(error) if error.refusal().is_some_and(|code| !code.is_worth_a_retry()) => {}
                 Err(error) => return Err(error.into()),

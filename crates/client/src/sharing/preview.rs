@@ -1,7 +1,7 @@
-//! What a reader sees of a picture that is not open: its name, its album, and a small preview if the owner allows one.
+//! Preview metadata for an unopened image: its name, its album, and a thumbnail if the owner allows one.
 //!
-//! In the file that the cluster keeps, this lies behind the picture, locked under a key that follows from that of the picture. So whoever
-//! may fetch the picture sees it, and no node does. Seeing it costs no view.
+//! The metadata follows the image in the blob and is sealed with a key derived from the image's blob key. Any user who
+//! can fetch the image can read it, but nodes cannot. Reading it does not spend a view.
 
 use std::fs;
 use std::time::Duration;
@@ -20,46 +20,47 @@ use tokio::time::timeout;
 use super::{LONGEST_NAME, PeopleError, Person};
 use crate::keystore::Identity;
 
-/// The directories of what is known of pictures, beside a user's keys.
+/// Subdirectories of the user's key directory that cache preview metadata.
 const GLIMPSES: &str = "glimpses";
 const OWN_PREVIEWS: &str = "previews";
 
-/// The longest one that is taken from somebody, and the longer side of its preview in pixels. A sharp preview has some 40 KB.
+/// Limits on received metadata: total size, and the thumbnail's longer side in pixels. A sharp thumbnail is about 40
+/// KB.
 const MOST_BYTES: u64 = 256 << 10;
 const MOST_SIDE: u32 = 1_024;
 
-/// How long a node may take to send one.
+/// Timeout for reading the metadata from a node.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// What is seen of a picture that is not open.
+/// The metadata that is visible before an image is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Glimpse {
-    /// The name of the original.
+    /// The original file name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The name of the album that the picture belongs to.
+    /// The name of the image's album.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub album: Option<String>,
-    /// A small JPEG, in base64.
+    /// A base64-encoded JPEG thumbnail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<String>,
 }
 
 impl Glimpse {
-    /// The same with a preview of the original. Pictures that are damaged or that this program does not decode have none.
+    /// Adds a thumbnail of `original`. Corrupt images and unsupported formats get none.
     #[must_use]
     pub fn with_preview(self, original: &[u8], kind: Preview, limits: &Limits) -> Glimpse {
         let made = preview(original, kind, limits).ok().flatten();
         Glimpse { preview: made.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
     }
 
-    /// What lies behind the picture in the kept file.
+    /// Seals the metadata for appending to the blob.
     pub(super) fn lock(&self, of_picture: &SecondKey) -> Vec<u8> {
         let text = serde_json::to_vec(self).expect("names are JSON");
         of_picture.beside().lock_one_of_several(&text)
     }
 
-    /// Opens what lies behind the picture in its kept file. What its sender has made too large is left out.
+    /// Unseals the metadata from a blob, truncating or dropping oversized fields.
     pub fn open(locked: &[u8], of_picture: &SecondKey) -> Option<Glimpse> {
         if locked.len() as u64 > MOST_BYTES {
             return None;
@@ -75,29 +76,23 @@ impl Glimpse {
     }
 }
 
-/// Where the glimpse begins in the kept file of a picture whose locked file has this size.
+/// Returns the offset of the metadata in a blob, given the size of the sealed image file.
 pub fn glimpse_begins(picture_bytes: u64) -> u64 {
     picture_bytes + SecondKey::MORE_BYTES
 }
 
 impl Identity {
-    /// Keeps what is seen of a picture on this machine, locked under the user's key.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Caches an image's preview metadata on disk, sealed with the user's key.
     pub fn keep_glimpse(&self, image: ImageId, glimpse: &Glimpse) -> Result<(), SecretsError> {
         self.keep_seen(GLIMPSES, image, glimpse)
     }
 
-    /// What is seen of a picture, as far as this machine knows.
+    /// Returns an image's cached preview metadata.
     pub fn glimpse(&self, image: ImageId) -> Option<Glimpse> {
         self.seen(GLIMPSES, image)
     }
 
-    /// Like [`keep_glimpse`](Self::keep_glimpse), for what only the owner sees.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Like [`keep_glimpse`](Self::keep_glimpse), for the preview that only the owner sees.
     pub fn keep_own_preview(&self, image: ImageId, glimpse: &Glimpse) -> Result<(), SecretsError> {
         self.keep_seen(OWN_PREVIEWS, image, glimpse)
     }
@@ -119,10 +114,11 @@ impl Identity {
 }
 
 impl Person {
-    /// What may be seen of an offered picture before it is fetched. Its locked file has `picture_bytes`.
+    /// Returns an offered image's preview metadata without downloading the image. `picture_bytes` is the size of the
+    /// sealed file.
     ///
     /// # Errors
-    /// No node answers.
+    /// Fails if no node is reachable.
     pub async fn glimpse(
         &self,
         letter: u64,

@@ -1,4 +1,4 @@
-//! Registers a new user at a cluster.
+//! User registration.
 
 use image_cloud_base::config::secrets::Passphrase;
 use image_cloud_base::protocol::problem::ProblemCode;
@@ -9,20 +9,17 @@ use super::PeopleError;
 use crate::api::{Cluster, fresh_id};
 use crate::keystore::{AskPassphrase, Identity, KeyStore};
 
-/// A user who wants to register.
+/// Options for registering a new user.
 pub struct Newcomer<'a> {
-    /// The wanted name. It belongs to the first user who registers it.
+    /// The requested name. Names are first come, first served.
     pub name: &'a str,
-    /// The secret of an invitation, where one is needed.
+    /// The invitation secret, if the cluster requires one.
     pub invitation: Option<String>,
-    /// The passphrase that encrypts the new keys, if they are to have one.
+    /// An optional passphrase that encrypts the new keys.
     pub passphrase: Option<Passphrase>,
 }
 
-/// Checks whether this name can be registered, as far as that is known before any keys are made.
-///
-/// # Errors
-/// The reason why it cannot.
+/// Runs the registration checks that are possible before keys are generated.
 pub async fn may_register(
     cluster: &Cluster,
     about: &ClusterIdentity,
@@ -35,23 +32,23 @@ pub async fn may_register(
     let Some(name) = known_here(about, store, newcomer.name)? else { return Ok(()) };
     match cluster.user(None, fresh_id(), &name).await {
         Ok(Some(known)) if known.is_expelled => Err(PeopleError::Expelled { name }),
-        // The cluster was restored from a backup that is older than this user.
+        // The cluster was restored from a backup that predates this user.
         Ok(None) => Ok(()),
         _ => Err(PeopleError::Registered { name }),
     }
 }
 
-/// Returns the name in its registered spelling, if its keys are on this machine.
+/// Returns the registered spelling of `name` if its keys are on this machine.
 fn known_here(about: &ClusterIdentity, store: &KeyStore, name: &str) -> Result<Option<String>, PeopleError> {
     let mut mine = store.names(about.cluster_id)?.into_iter();
     Ok(mine.find(|known| known.to_lowercase() == name.to_lowercase()))
 }
 
-/// Like [`register`], for a newcomer with an invitation for this name. If the keys of that name are here already, an earlier call was
-/// interrupted: this one finishes it.
+/// Like [`register`], with an invitation for this name. If local keys already exist, resumes the interrupted
+/// registration.
 ///
 /// # Errors
-/// As [`register`]; the invitation has ended, or somebody has the name.
+/// Fails if the invitation has expired or the name is taken. See also [`register`].
 pub async fn join(
     cluster: &Cluster,
     about: &ClusterIdentity,
@@ -65,7 +62,7 @@ pub async fn join(
         let identity = store.load(about.cluster_id, &known, ask)?;
         match cluster.user(Some(identity.signer()), fresh_id(), &identity.user().to_string()).await {
             Ok(Some(_)) => return Ok(identity),
-            // The cluster was restored from a backup that is older than this user.
+            // The cluster was restored from a backup that predates this user.
             Ok(None) => {}
             Err(error) if error.refusal() == Some(ProblemCode::SignatureRefused) => {}
             Err(error) => return Err(error.into()),
@@ -78,7 +75,7 @@ pub async fn join(
     match register(cluster, about, store, newcomer, ask).await {
         Ok((identity, _)) => Ok(identity),
         Err(error) => Err(match error.refusal() {
-            // The cluster forgets an invitation that has ended or was used.
+            // The cluster deletes expired and used invitations.
             Some(ProblemCode::Denied) if until <= about.now => PeopleError::InvitationEnded { name, until },
             Some(ProblemCode::Denied | ProblemCode::Conflict) => PeopleError::JoinedAlready { name },
             _ => error,
@@ -86,11 +83,8 @@ pub async fn join(
     }
 }
 
-/// Makes keys on this machine, and registers their owner at the cluster. If the cluster has forgotten a user whose keys are here, registers
-/// these keys again.
-///
-/// # Errors
-/// The cluster does not take the newcomer, or the keys cannot be stored.
+/// Generates keys locally and registers the user. If local keys exist but the cluster has no record of the user,
+/// registers those keys again.
 pub async fn register(
     cluster: &Cluster,
     about: &ClusterIdentity,
@@ -115,8 +109,8 @@ pub async fn register(
             Ok((identity, registered))
         }
         Err(error) => {
-            // An earlier attempt may have succeeded. So the keys are deleted only if somebody else has the name or has used the invitation,
-            // and the cluster knows no user with these keys.
+            // An earlier attempt may have succeeded, so delete the keys only if the name or invitation is taken and no
+            // user is registered with these keys.
             if matches!(error.refusal(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
                 let known = cluster.user(Some(&signer), fresh_id(), &identity.user().to_string()).await;
                 let is_nobody = match &known {

@@ -1,4 +1,4 @@
-//! Locks a picture for its owner and the readers whom the owner names: at a node, or on this machine.
+//! Seals an image for its owner and recipients, either on a node or locally.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -24,27 +24,27 @@ use super::{PeopleError, Person};
 use crate::api::{AttemptError, Cluster, Signer, fresh_id};
 use crate::jobs::{Answer, Job, Ownership, RequestFailed, Work};
 
-/// How long a node may take to learn of a user whom the leader already knows, and the pause between attempts until then.
+/// How long to retry while a new user replicates from the leader to a node, and the delay between retries.
 const LEARNING: Duration = Duration::from_secs(5);
 const LEARNING_PAUSE: Duration = Duration::from_millis(50);
 
-/// Who may open a picture besides its owner, and how it is written.
+/// The recipients, access terms and output form of a sealed image.
 #[derive(Clone, Debug, Default)]
 pub struct Sharing {
-    /// The readers, by name or id, and how many views each one has.
+    /// Recipients (by name or ID) and their view quotas.
     pub to: Vec<(String, u64)>,
-    /// When the readers' rights end.
+    /// When the recipients' rights expire.
     pub expires: Option<Date>,
-    /// Whether readers may return leased views.
+    /// Whether recipients may return leased views.
     pub leases_returnable: bool,
-    /// How the locked picture is written.
+    /// The output form of the sealed image.
     pub form: SealForm,
 }
 
-/// Has a node lock a picture. If the node does not know one of the users yet, it is asked again for a few seconds.
+/// Seals an image on a node. Retries for a few seconds if one of the users has not replicated to that node yet.
 ///
 /// # Errors
-/// As [`Cluster::run`].
+/// See [`Cluster::run`].
 pub async fn lock(
     cluster: &Cluster,
     owner: &Arc<Signer>,
@@ -77,11 +77,8 @@ pub async fn lock(
 }
 
 impl Person {
-    /// Locks a picture on this machine. The picture is not uploaded: a node only wraps the key that is drawn here, and answers with the
+    /// Seals an image locally, without uploading it. A node only wraps the locally generated data key and returns the
     /// header.
-    ///
-    /// # Errors
-    /// [`PeopleError`].
     pub async fn lock_here(
         &self,
         (name, picture): (&str, &Bytes),
@@ -92,7 +89,7 @@ impl Person {
         let (header, data_key) = self.header_for(name, picture, readers, sharing, limits).await?;
         let options = SealOptions { form: sharing.form, ..SealOptions::default() };
         let (picture, limits) = (picture.clone(), limits.clone());
-        // Runs on a blocking thread, so that several images are encrypted in parallel and while others upload.
+        // Use a blocking thread, so that images are sealed in parallel and overlap with uploads.
         let seal = move || {
             image_cloud_image::seal_under(&picture, &header, &data_key, &options, &limits, &mut Scratch::new(0))
         };
@@ -100,7 +97,7 @@ impl Person {
         Ok(sealed?.into())
     }
 
-    /// Has a node make the header for a picture that is locked here, and returns it with the key that was drawn.
+    /// Generates a data key and requests a header for it from a node. Returns both.
     pub(super) async fn header_for(
         &self,
         name: &str,
@@ -132,7 +129,7 @@ impl Person {
     }
 }
 
-/// Reads the header that the node has made. It must be for this cluster and this picture, with no further bytes behind it.
+/// Parses a header from a node, checking that it matches the cluster and payload size and has no trailing bytes.
 fn read_header(bytes: &[u8], cluster: ClusterId, payload_bytes: u64, limits: &Limits) -> Result<Header, ImageError> {
     let header = Header::read(bytes, limits)?;
     let public = &header.public;

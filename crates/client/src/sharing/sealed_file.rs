@@ -1,4 +1,4 @@
-//! A sealed picture on the client's side. Requests about its rights carry only its header, not the picture.
+//! The client-side representation of a sealed image. Rights requests send only its header.
 
 use std::path::PathBuf;
 
@@ -16,38 +16,38 @@ use super::audit::ReportedImage;
 use crate::api::{ClientError, Cluster, Signer, fresh_id};
 use crate::keystore::KeptPicture;
 
-/// A sealed file, or only the header that this machine has kept of one.
+/// A sealed file, or just its header from the catalog.
 #[derive(Clone, Debug)]
 pub struct SealedFile {
-    /// The file; empty if only its header is here.
+    /// The file contents. Empty if only the header is available.
     pub bytes: Bytes,
     pub header: Header,
-    /// The hash of the header, by which the ledger knows the image.
+    /// The header hash, which identifies the image in the ledger.
     pub image: ImageId,
     /// The size limits for reading the file.
     pub limits: Limits,
 }
 
 impl SealedFile {
-    /// Reads the header of a sealed picture.
+    /// Parses the header of a sealed image.
     ///
     /// # Errors
-    /// As [`image::header_of`].
+    /// See [`image::header_of`].
     pub fn of(bytes: Bytes, limits: Limits) -> Result<SealedFile, ImageError> {
         let header = image_cloud_image::header_of(&bytes, &limits)?;
         let image = header.image_id();
         Ok(SealedFile { bytes, header, image, limits })
     }
 
-    /// Restores what was kept of a sealed picture, which is enough for all requests about its rights. Returns none if the header does not
-    /// match the image id.
+    /// Builds a header-only value from a catalog entry, which is enough for all rights requests. Returns `None` if the
+    /// header does not match the image ID.
     pub fn of_kept(kept: &KeptPicture, limits: Limits) -> Option<SealedFile> {
         let header = Header::read(&BASE64_STANDARD.decode(&kept.header).ok()?, &limits).ok()?;
         let image = header.image_id();
         (image == kept.image).then(|| SealedFile { bytes: Bytes::new(), header, image, limits })
     }
 
-    /// What the owner's machine keeps of the picture: its header, the original's name, and where the sealed file is.
+    /// Builds the catalog entry for this image from the original file name and the sealed file's path.
     pub fn to_keep(&self, name: String, file: Option<PathBuf>) -> KeptPicture {
         KeptPicture { image: self.image, name, file, header: self.coded(), original: None, link: None }
     }
@@ -56,18 +56,17 @@ impl SealedFile {
         BASE64_STANDARD.encode(self.header.as_bytes())
     }
 
-    /// The request for an action on the rights to the picture.
+    /// Builds a request that applies `action` to the image's rights.
     pub fn request(&self, action: ImageAction) -> RightsRequest {
         RightsRequest { header: self.coded(), action }
     }
 
-    /// The request to read the rights, with the audit entries after number `after`.
+    /// Builds a query for the rights and the audit entries after number `after`.
     pub fn look(&self, after: u64) -> LookRequest {
         LookRequest { header: self.coded(), after }
     }
 
-    /// Decrypts what the answer to a view or a lease releases to the signer, with one of these keys. Returns none if it is encrypted for
-    /// other keys.
+    /// Unseals the view key in a view or lease response. Returns `None` if none of `secrets` matches.
     pub fn released<'a>(
         &self,
         signer: &Signer,
@@ -80,30 +79,27 @@ impl SealedFile {
         codec::decode(&secrets.find_map(|secret| open(&sealed, secret, &purpose))?).ok()
     }
 
-    /// Checks that the picture can be opened, as far as that is visible without its key.
+    /// Runs the integrity checks that do not require the key.
     ///
     /// # Errors
-    /// As [`image::check_whole`].
+    /// See [`image::check_whole`].
     pub fn check(&self) -> Result<(), ImageError> {
         image_cloud_image::check_whole(&self.bytes, &self.limits)
     }
 
-    /// Decrypts the original.
+    /// Unseals the original image.
     ///
     /// # Errors
-    /// As [`image::unseal_with`].
+    /// See [`image::unseal_with`].
     pub fn open(&self, released: &Released) -> Result<Vec<u8>, ImageError> {
         image_cloud_image::unseal_with(&self.bytes, &DataKey(released.data_key), &self.limits)
     }
 }
 
 impl Cluster {
-    /// Returns everything that the cluster reports to the owner of an image, to be checked with [`audit::verify`](super::audit::verify);
-    /// none for other users. Audit entries come in pages, and more may be added meanwhile. So rights and terms are taken from the last
-    /// page.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Fetches an image's rights and full audit chain for [`audit::verify`](super::audit::verify). Returns `None`
+    /// unless `signer` is the owner. The chain is paginated and may grow between pages, so rights and terms are taken
+    /// from the last page.
     pub async fn told(&self, signer: &Signer, file: &SealedFile) -> Result<Option<ReportedImage>, ClientError> {
         let mut audit: Vec<AuditEntry> = Vec::new();
         loop {

@@ -1,4 +1,5 @@
-//! Links: a picture for somebody who has no keys, in any browser. `protocol/links.rs` says what the cluster knows of one.
+//! Share links: browser access to images for recipients without keys. See `protocol/share_links.rs` for what the
+//! cluster stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,37 +24,37 @@ use super::{Glimpse, PeopleError, Person, SealedFile, Sharing};
 use crate::api::fresh_id;
 use crate::keystore::{KeptPicture, OriginalHash};
 
-/// The longest name of whoever gets a link, in letters.
+/// The maximum length of a share link's recipient name, in characters.
 pub const LONGEST_NAME: usize = 64;
 
-/// How often the list of a link is asked for, and the pause between.
+/// Retry policy for fetching a share link's manifest.
 const ATTEMPTS: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// A link that is to be made.
+/// Options for a new share link.
 #[derive(Clone, Debug)]
 pub struct LinkTo {
-    /// Whom it is for; any text.
+    /// A free-form recipient name.
     pub name: String,
-    /// How often each picture may be seen; none for as often as one likes.
+    /// The view quota per image, or `None` for unlimited views.
     pub views: Option<u64>,
     pub until: Date,
 }
 
-/// A link that works, as its owner sees it.
+/// An active share link with its owner-only fields decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct OwnLink {
     pub number: u64,
-    /// Whom it is for. None if the note is encrypted for keys that are not on this machine.
+    /// The recipient name, or `None` if the note was sealed to keys that are not on this machine.
     pub name: Option<String>,
-    /// Its pictures, in words.
+    /// A human-readable summary of the images.
     pub pictures: String,
-    /// The whole link.
+    /// The full URL, including the secret.
     pub url: Option<String>,
     pub until: Date,
-    /// What is left of each picture.
+    /// The remaining views of each image.
     pub rights: BTreeMap<ImageId, Right>,
-    /// When a picture was last opened.
+    /// When an image was last opened.
     pub opened: Option<Date>,
     #[serde(skip)]
     pub id: UserId,
@@ -66,36 +67,36 @@ impl OwnLink {
     }
 }
 
-/// A new link.
+/// A newly created share link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MadeLink {
     pub number: u64,
     pub url: String,
-    /// Whether others reach it. Otherwise `links.address` is not set.
+    /// Whether the URL is reachable from other machines. False if `links.address` is not set.
     pub is_public: bool,
 }
 
-/// A picture as a link sends it.
+/// The version of an image that a share link serves.
 #[derive(Clone, Debug)]
 pub struct SentCopy {
     name: String,
     bytes: Bytes,
     original: OriginalHash,
-    /// Whether it is smaller than the original, and without the place where that was taken.
+    /// Whether the image was downscaled and stripped of location metadata.
     pub is_smaller: bool,
 }
 
 impl SentCopy {
-    /// Its size in bytes.
+    /// The size in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Makes the smaller copy of a picture, or takes the original if that is wanted. So it also does with kinds that this program does not
-    /// decode, such as HEIC.
+    /// Creates a downscaled rendition. The original is used unchanged if `keeps_original` is set or the format cannot
+    /// be decoded, e.g. HEIC.
     ///
     /// # Errors
-    /// The picture is damaged, or over the limits.
+    /// Fails if the image is corrupt or exceeds the limits.
     pub fn of(name: &str, original: Bytes, keeps_original: bool, limits: &Limits) -> Result<SentCopy, ImageError> {
         let (hash, name) = (OriginalHash::of(&original), image_cloud_image::seal::file_name(name));
         let smaller = if keeps_original { None } else { image_cloud_image::smaller(&original, limits)? };
@@ -109,7 +110,7 @@ impl SentCopy {
     }
 }
 
-/// What only the owner and whoever has the link know of it. It is encrypted to the owner, and each node has it.
+/// A share link's private details, replicated on every node but sealed to the owner.
 #[derive(Serialize, Deserialize)]
 struct Note {
     secret: String,
@@ -117,7 +118,7 @@ struct Note {
     pictures: String,
 }
 
-/// The list of a link, which its page reads.
+/// The list of images that a share link's page loads.
 #[derive(Serialize, Deserialize)]
 struct List {
     from: String,
@@ -133,12 +134,13 @@ struct Listed {
     name: String,
     #[serde(rename = "type")]
     media_type: String,
-    /// Whether views are counted down.
+    /// Whether views are limited.
     counts: bool,
 }
 
 impl Listed {
-    /// Erases the name and the key. The entry stays, because the ledger still lists the image, and release 0.2.0 expects the two to agree.
+    /// Erases the name and key. The entry remains because the ledger still lists the image, and release 0.2.0 expects
+    /// the two to match.
     fn erase(&mut self) {
         (self.key, self.name, self.media_type) = Default::default();
     }
@@ -149,10 +151,7 @@ impl Listed {
 }
 
 impl Person {
-    /// Makes one link to all these pictures.
-    ///
-    /// # Errors
-    /// [`PeopleError`].
+    /// Creates a share link to the given images.
     pub async fn make_link(
         &self,
         to: &LinkTo,
@@ -169,10 +168,7 @@ impl Person {
         self.write_link(&LinkSecret(random()?), to, list, pictures, limits).await
     }
 
-    /// Adds pictures to a link of this user, which stays the same for whoever has it.
-    ///
-    /// # Errors
-    /// [`PeopleError`].
+    /// Adds images to an existing share link without changing its URL.
     pub async fn add_to_link(
         &self,
         link: &OwnLink,
@@ -186,10 +182,8 @@ impl Person {
         self.write_link(&secret, &to, list, pictures, limits).await
     }
 
-    /// Revokes every image of a share link that is not in `retained`, and retires its record, so that no command grants it views again.
-    ///
-    /// # Errors
-    /// [`PeopleError`].
+    /// Revokes every image of a share link that is not in `retained`, and retires its catalog entry so that no command
+    /// can grant it views again.
     pub async fn revoke_link_images_except(
         &self,
         link: &OwnLink,
@@ -207,10 +201,10 @@ impl Person {
         Ok(())
     }
 
-    /// Erases the name and key of every image that is not in `retained` from a share link's list.
+    /// Erases the name and key of every image that is not in `retained` from a share link's manifest.
     ///
     /// # Errors
-    /// [`PeopleError`]. Nodes of release 0.2.0 reject the request.
+    /// Nodes running release 0.2.0 reject the request.
     pub async fn erase_link_images_except(
         &self,
         link: &OwnLink,
@@ -231,7 +225,7 @@ impl Person {
         Ok(())
     }
 
-    /// Gets the present list of a link. A node that is behind the others still has an earlier one.
+    /// Fetches a share link's current manifest, retrying because a lagging node may serve a stale one.
     async fn list_of(&self, link: &OwnLink, secret: &LinkSecret) -> Result<List, PeopleError> {
         for _ in 0..ATTEMPTS {
             let locked = self.cluster.kept(self.signer(), link.number, 0).await?.bytes().await;
@@ -247,7 +241,7 @@ impl Person {
         Err(PeopleError::NoList { number: link.number })
     }
 
-    /// Locks the pictures, adds them to the list, and tells the cluster.
+    /// Seals and uploads the images, adds them to the manifest, and commits the share link.
     async fn write_link(
         &self,
         secret: &LinkSecret,
@@ -264,7 +258,7 @@ impl Person {
         let terms = Sharing { expires: Some(to.until), ..Sharing::default() };
         let (mut linked, mut records) = (Vec::new(), Vec::new());
         for SentCopy { name, bytes, original, .. } in pictures {
-            // Nodes can open the header, so the name stands in the list instead.
+            // Nodes can unseal the header, so the name is stored in the manifest instead.
             let (header, data_key) = self.header_for("", bytes, &BTreeMap::new(), &terms, limits).await?;
             let locked = image_cloud_image::seal::without_cover(bytes, &header, &data_key);
             let key = SecondKey::of(self.signer().secret(), &FileHash(*blake3::hash(&locked).as_bytes()));
@@ -298,10 +292,10 @@ impl Person {
             records.iter().try_for_each(|record| self.identity.save_retired_record(record))?;
         }
         let made = self.cluster.make_link(self.signer(), fresh_id(), &request).await?;
-        // By these records, commands find the pictures by the names of their originals.
+        // Catalog entries let commands look up images by their original file names.
         for (record, copy) in records.iter().zip(pictures) {
             self.identity.keep(record)?;
-            // No locked file lies here from which the gallery could make a preview later.
+            // Save a preview now, since there is no local sealed file for the gallery to generate one from.
             let preview = Glimpse::default().with_preview(&copy.bytes, Preview::Sharp, limits);
             self.identity.keep_own_preview(record.image, &preview)?;
         }
@@ -327,10 +321,7 @@ impl Person {
         SealedFor::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
     }
 
-    /// This user's links that work, the oldest first.
-    ///
-    /// # Errors
-    /// No answer.
+    /// Returns the user's active share links, oldest first.
     pub async fn links(&self) -> Result<Vec<OwnLink>, PeopleError> {
         let found = self.cluster.picture_links(self.signer()).await?;
         let own = found.links.into_iter().map(|link| {

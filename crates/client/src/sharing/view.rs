@@ -1,4 +1,4 @@
-//! Opens a locked picture for a user who has the right to: with a view that the cluster counts, or with a leased one.
+//! Opens a sealed image by spending a view, either online or from a lease.
 
 use std::path::{Path, PathBuf};
 
@@ -16,17 +16,17 @@ use super::{PeopleError, Person, SealedFile};
 use crate::api::{ClientError, Cluster, Signer, fresh_id};
 use crate::keystore::{Identity, JournalEntry, LeaseStore};
 
-/// The cluster's answer to a request for a view.
+/// The outcome of a view request.
 pub enum ViewAnswer {
     /// The key was released.
     Released(RightsAnswer, Released),
-    /// The user has no right to the picture, for the reason that the cluster gives.
+    /// The cluster denied the view. The error gives the reason.
     Denied(ClientError),
 }
 
-/// Asks for a view, and spends it if the user has one. Also returns the nodes that were asked, the one that answered last.
+/// Requests and spends a view. Also returns the nodes that were tried, ending with the one that responded.
 ///
-/// After an error, the view may have been spent all the same. To ask for this view again, use the same id: it costs nothing more.
+/// The view may have been spent even if this fails. Retry with the same ID to avoid being charged again.
 pub async fn ask<'a>(
     cluster: &Cluster,
     reader: &Signer,
@@ -48,66 +48,62 @@ pub async fn ask<'a>(
     (asked, answered)
 }
 
-/// An opened picture. Until [`close`](Opened::close) is called, opening it again repeats the same request, and costs no further view.
+/// An unsealed image. Until [`close`](Opened::close) is called, reopening it replays the same request and does not
+/// spend another view.
 pub struct Opened {
-    /// The original, byte for byte.
+    /// The exact bytes of the original.
     pub original: Vec<u8>,
     /// The key, media type and name of the original.
     pub released: Released,
-    /// What the reader has left; none for the owner, whose views are not counted.
+    /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
     pub right: Option<Right>,
     entry: JournalEntry,
 }
 
 impl Opened {
-    /// The id of the request that opened the picture.
+    /// The ID of the view request.
     pub fn id(&self) -> RequestId {
         self.entry.id
     }
 
-    /// Call this when the picture has been written or shown: only then is its view spent for good, and the next opening costs another one.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Completes the view. Call this once the image has been saved or displayed. Opening it again then spends another
+    /// view.
     pub fn close(self) -> Result<(), PeopleError> {
         Ok(self.entry.close()?)
     }
 }
 
-/// A picture that was opened and written.
+/// The result of opening an image and saving it.
 pub struct Viewed {
-    /// Where the picture was written.
+    /// Where the image was written.
     pub place: Sink,
-    /// The size of the picture in bytes.
+    /// The image size in bytes.
     pub bytes: usize,
-    /// What the reader has left; none for the owner, whose views are not counted.
+    /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
     pub right: Option<Right>,
 }
 
-/// A picture that was opened with a leased view, and written.
+/// The result of opening an image with a leased view and saving it.
 pub struct ViewedOffline {
-    /// Where the picture was written.
+    /// Where the image was written.
     pub place: Sink,
-    /// The size of the picture in bytes.
+    /// The image size in bytes.
     pub bytes: usize,
-    /// How many leased views are left.
+    /// The number of leased views remaining.
     pub left: u64,
 }
 
 impl Person {
-    /// Spends a view, and opens the picture.
+    /// Spends a view and unseals the image.
     ///
     /// # Errors
-    /// [`PeopleError::Denied`] without a right to it, or another [`PeopleError`].
+    /// Returns [`PeopleError::Denied`] if the user has no right to view it.
     pub async fn open_picture(&self, file: &SealedFile) -> Result<Opened, PeopleError> {
         self.open_picture_as(file, fresh_id()).await
     }
 
-    /// Like [`open_picture`](Self::open_picture), but the caller chooses the request id, and can repeat the request with it. If an earlier
-    /// request for this picture has no answer yet, that one continues with its own id. [`Opened::id`] tells which id was used.
-    ///
-    /// # Errors
-    /// As [`open_picture`](Self::open_picture).
+    /// Like [`open_picture`](Self::open_picture), with a caller-supplied request ID for idempotent retries. A pending
+    /// request for the image is resumed with its original ID. [`Opened::id`] returns the ID that was used.
     pub async fn open_picture_as(&self, file: &SealedFile, id: RequestId) -> Result<Opened, PeopleError> {
         let denied = |why: String| PeopleError::Denied { why, cover: Ok(None) };
         let belongs_to = file.header.public.cluster_id;
@@ -115,8 +111,9 @@ impl Person {
             return Err(denied(format!("the image belongs to cluster {belongs_to}, not to this one")));
         }
         let entry = JournalEntry::take(&self.identity, file.image, ImageAction::View, id)?;
-        // The journal entry stays after an error: the request may have been done by a node whose answer got lost, and if the file is
-        // damaged, a good copy of it opens without another view. A refusal ends it, because then there is nothing to open.
+        // Retain the journal entry on error: the request may have committed with its response lost, and if the file is
+        // corrupt, an intact copy can be opened without another view. A denial closes the entry because no key was
+        // released.
         let (_, answered) = ask(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
         match answered? {
             ViewAnswer::Released(answer, released) => {
@@ -129,18 +126,12 @@ impl Person {
         }
     }
 
-    /// Whether a view of this picture was spent, perhaps, and the picture was not seen: then it opens again at no cost.
-    ///
-    /// # Errors
-    /// The journal of the user's requests cannot be used.
+    /// Whether a view may have been spent without the image being displayed. If so, reopening it is free.
     pub fn has_unseen(&self, image: ImageId) -> Result<bool, PeopleError> {
         Ok(JournalEntry::is_view_open(&self.identity, image)?)
     }
 
-    /// Notes that an opened picture was seen or saved. The next opening costs another view.
-    ///
-    /// # Errors
-    /// The journal of the user's requests cannot be used.
+    /// Records that an opened image was displayed or saved. Opening it again spends another view.
     pub fn mark_seen(&self, image: ImageId) -> Result<(), PeopleError> {
         if self.has_unseen(image)? {
             JournalEntry::take(&self.identity, image, ImageAction::View, fresh_id())?.close()?;
@@ -148,10 +139,10 @@ impl Person {
         Ok(())
     }
 
-    /// Spends a view, and writes the picture. If the user has no right to it, saves the Access Denied picture instead.
+    /// Spends a view and saves the image. If access is denied, saves the Access Denied image instead.
     ///
     /// # Errors
-    /// [`PeopleError::Denied`], which says what was saved, or another [`PeopleError`].
+    /// Returns [`PeopleError::Denied`], with the path of the saved cover, if access is denied.
     pub async fn view(&self, place: Prepared<'_>) -> Result<Viewed, PeopleError> {
         let Prepared { output, file, draft } = place;
         let opened = match self.open_picture(file).await {
@@ -168,13 +159,10 @@ impl Person {
     }
 }
 
-/// Opens a picture with a leased view, without asking any node, and writes it.
-///
-/// # Errors
-/// [`PeopleError`].
+/// Opens and saves an image using a leased view, without contacting the cluster.
 pub fn view_offline(identity: &Identity, place: Prepared<'_>) -> Result<ViewedOffline, PeopleError> {
     let Prepared { output, file, draft } = place;
-    // The picture is written under its final name before its view is spent. So a disk that is full, or has no hard links, costs no view.
+    // Publish the file before spending the view, so that a full disk or missing hard link support does not cost a view.
     let mut written = None;
     let use_it = |released: &Released| {
         let original = file.open(released)?;
@@ -187,28 +175,28 @@ pub fn view_offline(identity: &Identity, place: Prepared<'_>) -> Result<ViewedOf
     Ok(ViewedOffline { place, bytes, left })
 }
 
-/// How the file of an opened picture is named.
+/// How the output file is named.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Naming {
-    /// As the user said.
+    /// The path given by the user.
     Chosen,
-    /// With the default name, and the original's extension.
+    /// The default name with the original's extension.
     Default,
-    /// As the original was named.
+    /// The original file name.
     Original,
 }
 
-/// Where an opened picture goes. Only when the picture is open, its original's name and extension are known.
+/// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
 pub struct Output {
-    /// For [`Naming::Original`], this is the default name in the same directory.
+    /// For [`Naming::Original`], the default name in the target directory.
     place: PathBuf,
     naming: Naming,
     existing: Existing,
-    /// Where the locked picture is.
+    /// The path of the sealed input file.
     locked_at: PathBuf,
 }
 
-/// A locked picture that is undamaged, and an open place for the original. Both are checked before a view is spent.
+/// An integrity-checked sealed image and an open destination, both prepared before a view is spent.
 pub struct Prepared<'a> {
     output: Output,
     file: &'a SealedFile,
@@ -216,14 +204,14 @@ pub struct Prepared<'a> {
 }
 
 impl Output {
-    /// The name of an opened picture where the user has chosen none, without its extension.
+    /// The default output file name, without extension.
     const DEFAULT_STEM: &str = "viewable_image";
 
-    /// `named` is the file to write, or a directory for a file with the default name. Without it, that file goes into the current
-    /// directory.
+    /// Creates an output for `named`, which is either a file or a directory in which to use the default name. Defaults
+    /// to the current directory.
     ///
     /// # Errors
-    /// The directory cannot be made.
+    /// Fails if the directory cannot be created.
     pub fn new(named: Option<&Path>, existing: Existing, locked_at: &Path) -> Result<Output, SinkError> {
         let (place, naming) = match named {
             None => (PathBuf::from(Output::DEFAULT_STEM), Naming::Default),
@@ -233,16 +221,16 @@ impl Output {
         Ok(Output { place, naming, existing, locked_at: locked_at.to_owned() })
     }
 
-    /// The file goes into `directory`, under the original's name.
+    /// Creates an output that uses the original file name in `directory`.
     pub fn under_its_name(directory: &Path, existing: Existing, locked_at: &Path) -> Output {
         let place = directory.join(Output::DEFAULT_STEM);
         Output { place, naming: Naming::Original, existing, locked_at: locked_at.to_owned() }
     }
 
-    /// Checks everything that could otherwise fail after a view is spent.
+    /// Runs the checks that could otherwise fail after a view is spent.
     ///
     /// # Errors
-    /// The locked picture is damaged, or the original cannot be written.
+    /// Fails if the sealed image is corrupt or the destination is not writable.
     pub fn prepare(self, file: &SealedFile) -> Result<Prepared<'_>, PeopleError> {
         file.check()?;
         self.check(&file.bytes)?;
@@ -254,8 +242,7 @@ impl Output {
         if self.naming == Naming::Chosen { self.place.clone() } else { self.place.with_extension(extension) }
     }
 
-    /// Checks that no existing file is in the way. The format of the original is not known yet, so this tries the extensions of all
-    /// formats.
+    /// Checks for conflicting files. The original's format is not known yet, so all extensions are checked.
     fn check(&self, locked: &[u8]) -> Result<(), SinkError> {
         let mut extensions = Format::ALL.iter().flat_map(|format| format.extensions());
         extensions.try_for_each(|extension| self.sink(extension, locked).map(|_| ()))
@@ -267,8 +254,7 @@ impl Output {
 
     fn sink(&self, extension: &str, locked: &[u8]) -> Result<Sink, SinkError> {
         let path = self.path(extension);
-        // An Access Denied picture that an earlier refusal has left under the default name is replaced, but never the locked picture
-        // itself.
+        // Overwrite a cover that an earlier denial left under the default name, but never the sealed input.
         let is_cover = self.naming != Naming::Chosen && std::fs::read(&path).is_ok_and(|there| there == locked);
         if is_cover && !self.is_locked_picture(&path) {
             return Sink::check_picture(&path, Existing::Replace);
@@ -286,7 +272,7 @@ impl Output {
     fn write(&self, draft: Draft, original: &[u8], released: &Released, locked: &[u8]) -> Result<Sink, SinkError> {
         let sink = if self.naming == Naming::Original {
             let path = self.place.with_file_name(safe_file_name(&released.name, original));
-            // Not even `--force` replaces the locked picture.
+            // Never overwrite the sealed input, even with `--force`.
             let existing = if self.is_locked_picture(&path) { Existing::Refuse } else { self.existing };
             Sink::by_default(path, existing)
         } else {
@@ -295,8 +281,8 @@ impl Output {
         draft.publish(original, &sink)
     }
 
-    /// Saves the Access Denied picture, which is the locked picture as it is, as a `.png`. Writes nothing to stdout or into a pipe, where
-    /// it would be taken for the original. Writes nothing either if the original's name is wanted, because that stays unknown.
+    /// Saves the Access Denied image (the sealed file itself) as a `.png`. Skipped for stdout and pipes, where it could
+    /// be mistaken for the original, and for original-name outputs, because the name is unknown.
     fn write_cover(&self, locked: &[u8]) -> Result<Option<String>, SinkError> {
         if self.naming == Naming::Original {
             return Ok(None);
@@ -307,10 +293,11 @@ impl Output {
         }
         let path = named.with_extension("png");
         if std::fs::read(&path).is_ok_and(|there| there == locked) {
-            // An earlier refusal has left it, or it is the locked picture itself.
+            // The file is a cover from an earlier denial, or the sealed input itself.
             return Ok(None);
         }
-        // Another file there may be a picture that was opened before. `--force` lets the original replace it, but not this one.
+        // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
+        // with the cover.
         Ok(Some(Sink::Numbered(path).write(locked)?.name()))
     }
 }

@@ -1,8 +1,9 @@
-//! Web pages for the user of this machine. A program serves its page on loopback for as long as it runs.
+//! Local web UIs, served on loopback for the lifetime of the process.
 //!
-//! The printed address carries a code behind `#`, which browsers never send. The page's script puts the code into a header of each call
-//! (`common.js`), so a page of another site, which cannot know it, can do nothing. There is no cookie: other servers on this machine would
-//! receive it. A page is one HTML file, one style sheet and one script, all of them in the program, and asks no other host for anything.
+//! The printed URL carries an access code in its fragment, which browsers never send to a server. The page's script
+//! adds the code to a header on each request (`common.js`), which prevents cross-site request forgery. Cookies are not
+//! used because other servers on this machine would receive them. Each page consists of one HTML file, one style sheet
+//! and one script, all embedded in the binary, and loads nothing from other hosts.
 
 pub mod dashboard;
 pub mod gallery;
@@ -17,41 +18,41 @@ use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, Error, HttpResponse, HttpServer, web};
 use image_cloud_base::config::secrets::{SecretsError, random};
 
-/// The header with the code.
 const CODE: &str = "x-code";
 
-/// How many further ports are tried when the wanted one is taken.
+/// The number of subsequent ports to try if the requested one is in use.
 const PORTS: u16 = 20;
 
-/// The content security policy: a browser loads everything from this server alone. Pictures may come from memory, too.
+/// The Content Security Policy: resources must come from this server, except that images may also use `blob:` and
+/// `data:` URLs.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The parts of a page.
+/// A page's static assets.
 #[derive(Clone, Copy, Debug)]
 pub struct Files {
-    /// `/`, which names `style.css` and `script.js`.
+    /// `/`, which references `style.css` and `script.js`.
     pub html: &'static str,
     /// `/style.css`.
     pub style: &'static str,
-    /// `/script.js`, a module.
+    /// `/script.js`, an ES module.
     pub script: &'static str,
 }
 
 /// Serves a page until dropped.
 #[derive(Debug)]
 pub struct Page {
-    /// The address to open, with the code.
+    /// The URL to open, including the access code.
     pub address: String,
     handle: ServerHandle,
 }
 
 impl Page {
-    /// Serves a page on loopback at `port`, or at one of the next ports if it is taken; at any free port for 0. The routes that `api` adds
-    /// are below `/api/`, and answer only callers with the code.
+    /// Serves a page on loopback at `port`, falling back to the following ports if it is in use. Port 0 selects any
+    /// free port. The routes that `api` adds are mounted under `/api/` and require the access code.
     ///
     /// # Errors
-    /// No port is free, or there is no randomness.
+    /// Fails if no port is free or the system RNG is unavailable.
     pub fn open<F>(port: u16, files: Files, api: F) -> io::Result<Page>
     where
         F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
@@ -89,7 +90,7 @@ impl Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        // Tell the server to end, without waiting for that.
+        // Signal the server to stop, without waiting.
         drop(self.handle.stop(false));
     }
 }
@@ -112,7 +113,7 @@ struct Access {
 }
 
 impl Access {
-    /// Rejects requests that another site may have caused.
+    /// Rejects requests that may originate from another site.
     fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         let text = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));

@@ -1,4 +1,4 @@
-//! What a nominee does: it checks the nomination against its own finding, and asks Raft to make it leader.
+//! Nominee side of an election: validates the nomination against the local probe verdict and starts a Raft campaign.
 
 use std::time::Duration;
 
@@ -18,21 +18,21 @@ pub(super) struct Candidacy {
     pub cause: Cause,
     pub ranked: Vec<Standing>,
     pub campaign: Campaign,
-    /// When this node first knew of the vacancy.
+    /// When this node first learned of the vacancy.
     pub since: Moment,
     deadline: Moment,
     stage: Stage,
 }
 
-/// Where the candidacy stands with Raft.
+/// Progress of the candidacy's Raft campaign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
-    /// This node has not asked Raft yet.
+    /// No campaign has been started yet.
     Ready,
-    /// This node asked Raft from that `term`. A pre-vote is asked for once more at `again`, because voters refuse it until their lease has
-    /// run out.
+    /// A campaign was started from `term`. A pre-vote is retried at `again`, because voters reject it until the leader
+    /// lease expires.
     Asked { term: Term, again: Option<Moment> },
-    /// Raft said no to the campaign from that `term`. This node may campaign again at `until`.
+    /// Raft rejected the campaign from `term`. The node backs off until `until`.
     RaftSaidNo { term: Term, until: Moment },
 }
 
@@ -44,7 +44,7 @@ impl Candidacy {
         }
     }
 
-    /// The term from which this node last asked Raft.
+    /// The term from which the last campaign was started.
     pub fn asked_in(&self) -> Option<Term> {
         match self.stage {
             Stage::Ready => None,
@@ -53,19 +53,19 @@ impl Candidacy {
     }
 }
 
-/// The campaigns of this node in one vacancy.
+/// This node's campaign attempts for one vacancy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Campaigns {
     vacancy: Option<Leadership>,
-    /// The term from which this node campaigned first.
+    /// The term from which the first campaign was started.
     first_term: Term,
-    /// When this node campaigned last.
     last: Moment,
 }
 
 impl Election {
-    /// A caller nominates this node. This node accepts, even during a round of its own, if answers from a majority and its own finding in
-    /// that round allow a campaign, its log is long enough, and it knows no later leadership. Otherwise it does not answer.
+    /// Handles a nomination. The node accepts, even while running its own round, if the quorum's responses and its own
+    /// verdict permit a campaign, its log is sufficiently up to date, and it knows of no later leadership. Otherwise it
+    /// does not respond.
     pub(super) fn nominated(
         &mut self,
         now: Moment,
@@ -88,7 +88,7 @@ impl Election {
         self.stand(now, round, vacancy, cause, standings, campaign, effects);
     }
 
-    /// How this node may campaign (E3), by its own finding and by the answers in the nomination.
+    /// Returns the campaign type that the local verdict and the nomination's standings permit (E3).
     fn permitted_campaign(
         &self,
         asked: Campaign,
@@ -103,19 +103,19 @@ impl Election {
         match (asked, allowed?) {
             (Campaign::AgreedDeath, Campaign::AgreedDeath) => Some(self.campaign_after_agreed_death(vacancy)),
             (Campaign::AgreedDeath | Campaign::PreVote, _) => Some(Campaign::PreVote),
-            // A node initialises the cluster only after its own round, so nobody can nominate it for that.
+            // A node bootstraps the cluster only as a result of its own round, never by nomination.
             (Campaign::Initialise, _) => None,
         }
     }
 
-    /// How to campaign after an agreed death: by the transfer path while no later term is known, and otherwise by pre-vote. In a later term
-    /// Raft would rightly refuse the transfer path.
+    /// Chooses the campaign type after an agreed death: the transfer path if no later term is known, otherwise
+    /// pre-vote. Raft would correctly reject the transfer path in a later term.
     fn campaign_after_agreed_death(&self, vacancy: Option<Leadership>) -> Campaign {
         let is_latest = vacancy.is_some_and(|vacancy| vacancy.term >= self.raft.term);
         if is_latest || !self.keeps(Rule::ThisLeadership) { Campaign::AgreedDeath } else { Campaign::PreVote }
     }
 
-    /// Makes this node a candidate, and asks Raft as soon as the back-off allows.
+    /// Makes this node a candidate. The campaign starts as soon as the backoff allows.
     #[expect(clippy::too_many_arguments, reason = "the fields of a candidacy, and the step's own two")]
     pub(super) fn stand(
         &mut self,
@@ -132,7 +132,7 @@ impl Election {
         let since = suspicion.map_or(asked_at, |suspicion| suspicion.since.min(asked_at));
         let lease = if campaign == Campaign::PreVote { self.settings.lease } else { Duration::ZERO };
         let deadline = now + lease + self.settings.nominee_timeout;
-        // A second nomination keeps the stage of the first, so that it does not cause a second campaign.
+        // Preserve the stage, so that a second nomination does not trigger a second campaign.
         let stage = self.candidacy.as_ref().map_or(Stage::Ready, |candidacy| candidacy.stage);
         self.candidacy = Some(Candidacy { round, vacancy, cause, ranked, campaign, since, deadline, stage });
         self.continue_candidacy(now, effects);
@@ -157,7 +157,7 @@ impl Election {
         }
         let is_heard_again = self.coordinator().is_some() && candidacy.cause != Cause::HandOver;
         if candidacy.stage != Stage::Ready && is_heard_again {
-            // The coordinator is heard again, and Raft has not replaced it. So there is no vacancy to campaign for.
+            // The coordinator is reachable again and Raft has not replaced it, so there is no vacancy.
             self.candidacy = None;
             return;
         }
@@ -184,14 +184,14 @@ impl Election {
         self.candidacy = Some(candidacy);
     }
 
-    /// The candidacy that made this node leader in that term, if one did. It may have expired before the last vote arrived.
+    /// Returns the candidacy that won `term`, if any. It may have expired before the last vote arrived.
     pub(super) fn candidacy_that_won(&self, term: Term) -> Option<&Candidacy> {
         let candidacy = self.candidacy.as_ref().or(self.expired.as_ref())?;
         let campaigns = self.campaigns.filter(|campaigns| campaigns.vacancy == candidacy.vacancy)?;
         (term > campaigns.first_term).then_some(candidacy)
     }
 
-    /// How long to wait before the next campaign.
+    /// Returns a jittered delay before the next campaign.
     fn pause(&mut self) -> Duration {
         if self.keeps(Rule::BackOff) {
             self.settings.back_off + self.jitter.below(self.settings.jitter)
@@ -200,7 +200,7 @@ impl Election {
         }
     }
 
-    /// Raft said no to a campaign. A refusal that does not belong to the last campaign changes nothing.
+    /// Handles a campaign rejection from Raft. Rejections of earlier campaigns are ignored.
     pub(super) fn refused(&mut self, now: Moment, term: Term, why: String, effects: &mut Vec<Effect>) {
         let until = now + self.pause();
         let Some(candidacy) = &mut self.candidacy else { return };

@@ -1,5 +1,7 @@
-//! A coordinator that hears no majority falls silent (E8). A firewall or a fault may block only one direction, so that its messages still
-//! arrive. As long as they do, nobody elects another coordinator, though this one can commit nothing.
+//! Check-quorum (E8): a coordinator that loses contact with a quorum mutes itself.
+//!
+//! In an asymmetric partition, the coordinator's messages may still arrive. They would keep the other nodes from
+//! electing a replacement, even though this coordinator cannot commit anything.
 
 use std::time::Duration;
 
@@ -9,8 +11,8 @@ use image_cloud_base::time::Moment;
 use super::{Effect, Election};
 
 impl Election {
-    /// Falls silent or speaks again, depending on how many voters this node hears. A node counts as heard if it has sent a heartbeat since
-    /// this process started, and is not suspected now.
+    /// Mutes or unmutes this node based on the number of reachable voters. A peer is reachable if it has sent a
+    /// heartbeat since this process started and is not currently suspected.
     pub(super) fn listen_for_majority(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let nodes = self.nodes();
         let is_heard = |node| self.peer_reports.contains_key(node) && !self.suspected.contains_key(node);
@@ -24,9 +26,10 @@ impl Election {
         }
     }
 
-    /// How long a coordinator waits, after it suspects too many nodes, before it falls silent. A suspected node has been silent for the
-    /// suspicion time already. Together that makes twice the suspicion time, or three round trips if they take longer, because over a long
-    /// link a lost packet is sent again only after that time.
+    /// Delay between suspecting too many peers and muting.
+    ///
+    /// Suspecting a peer already takes one suspicion timeout, so the total is two suspicion timeouts or three round
+    /// trips, whichever is longer. On a high-latency link, retransmitting a lost packet takes that long.
     fn patience_with_silence(&self) -> Duration {
         let suspicion = self.settings.suspicion;
         suspicion.max((3 * self.round_trip).saturating_sub(suspicion))

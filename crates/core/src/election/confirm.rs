@@ -1,4 +1,4 @@
-//! How a coordinator is confirmed: only Raft can make one (E2).
+//! Coordinator confirmation: a node becomes coordinator only by becoming the Raft leader (E2).
 
 use std::mem;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use super::campaign::Candidacy;
 use super::leadership_transfer::Offer;
 use super::{Effect, Election, NativeElections, RaftView, Rule, ranking};
 
-/// How long an announced hand-over explains why this node leads. A leadership that begins later has another cause.
+/// How long after a transfer notice a new leadership is still attributed to that transfer.
 const OFFER_VALIDITY: Duration = Duration::from_secs(1);
 
 impl Election {
-    /// Takes the new state of Raft. A view of an older term than the last one came late, and changes nothing.
+    /// Applies a Raft state update. Stale updates from an earlier term are ignored.
     pub(super) fn raft_changed(&mut self, now: Moment, view: RaftView) {
         if view.term < self.raft.term && self.keeps(Rule::CompareTerms) {
             return;
@@ -28,22 +28,22 @@ impl Election {
             self.peer_reports.retain(|_, report| voters.contains(&report.member));
         }
         match self.raft.leader {
-            // This node's own leadership is learned when it is announced.
+            // This node's own leadership is recorded when it is announced.
             Some(node) if node != self.me() => self.learn(Leadership { term: self.raft.term, node }),
-            // A vote is under way, or the cluster has just begun. A leader may follow soon, so no round is called until the back-off is
-            // over.
+            // A vote is in progress or the cluster was just bootstrapped. A leader may emerge shortly, so back off
+            // before starting a round.
             None if is_news => self.back_off(now),
             Some(_) | None => {}
         }
     }
 
-    /// Learns of a confirmed leadership. If it is later than all known ones, it ends every round and candidacy about an older vacancy.
+    /// Records a confirmed leadership. If it is the latest one, cancels any round or candidacy for an older vacancy.
     pub(super) fn learn(&mut self, leadership: Leadership) {
         if !leadership.is_later_than(self.latest) {
             return;
         }
         self.latest = Some(leadership);
-        // The news may be about the very leadership that the round finds vacant. Such late news does not end the round.
+        // A late report of the same leadership that the round considers vacant must not cancel the round.
         self.round.take_if(|round| leadership.is_later_than(round.vacancy));
         for candidacy in [&mut self.candidacy, &mut self.expired] {
             candidacy.take_if(|candidacy| leadership.is_later_than(candidacy.vacancy));
@@ -51,7 +51,7 @@ impl Election {
         self.forget_calls();
     }
 
-    /// A peer announced itself as coordinator.
+    /// Handles a peer's `Coordinator` announcement.
     pub(super) fn announced_by(&mut self, from: MemberId, leadership: Leadership) {
         let is_old = leadership.term < self.raft.term && self.keeps(Rule::CompareTerms);
         if from.node == leadership.node && !is_old {
@@ -63,7 +63,7 @@ impl Election {
         self.raft.leader == Some(self.me()) && self.raft.term == term
     }
 
-    /// Announces this node, once per term, if Raft has made it leader in the latest known term.
+    /// Announces this node as coordinator, once per term, if it is the Raft leader in the latest known term.
     pub(super) fn confirm(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let Some(term) = self.confirmed_in() else { return };
         let is_latest = self.latest.is_none_or(|latest| term >= latest.term) || !self.keeps(Rule::CompareTerms);
@@ -89,9 +89,9 @@ impl Election {
         }
     }
 
-    /// The term in which Raft has made this node leader.
+    /// Returns the term in which this node is the Raft leader, if any.
     fn confirmed_in(&self) -> Option<Term> {
-        // With this rule broken, a nominee believes that it has won as soon as it has asked Raft.
+        // With this rule disabled, a nominee assumes victory as soon as it starts a campaign.
         if !self.keeps(Rule::AnnounceConfirmed)
             && let Some(asked) = self.candidacy.as_ref().and_then(Candidacy::asked_in)
         {
@@ -134,8 +134,8 @@ impl Election {
         }
     }
 
-    /// Why Raft made this node leader although it had not asked: the coordinator handed over, or Raft elected by itself. Also returns how
-    /// long the change took.
+    /// Returns the cause and duration of a leader change that this node did not campaign for: a leadership transfer or
+    /// a native Raft election.
     fn cause_without_candidacy(&self, now: Moment) -> (Cause, Duration) {
         let is_valid = |offer: &Offer| self.latest == Some(offer.from) && now.since(offer.at) < OFFER_VALIDITY;
         if let Some(offer) = self.offer.filter(is_valid) {
@@ -144,8 +144,8 @@ impl Election {
         let suspicion = self.latest.and_then(|latest| self.suspected.get(&latest.node));
         let cause = match (self.dead_man.native(), suspicion) {
             (_, Some(suspicion)) => suspicion.cause,
-            // Raft does not elect by itself, and the old coordinator is not lost. So it handed over. The last step of an election (E1) is not
-            // announced.
+            // Native elections are off and the old coordinator is not suspected, so this must be a transfer. A transfer
+            // that completes an election (E1) sends no notice.
             (NativeElections::Off, None) if self.latest.is_some_and(|latest| latest.node != self.me()) => {
                 Cause::HandOver
             }
@@ -154,7 +154,7 @@ impl Election {
         (cause, self.dead_man.lasted(now))
     }
 
-    /// The standings of an election without a round, from the last heartbeats.
+    /// Builds standings from the latest heartbeats, for an election that had no round.
     fn reported_standings(&self) -> Vec<Standing> {
         let own = Standing {
             member: self.settings.me,
@@ -176,7 +176,7 @@ impl Election {
         ranking::in_rank_order(peers.chain([own]).collect(), &self.raft.voters, &self.settings.prefer)
     }
 
-    /// Reports when another coordinator is known than before, or none.
+    /// Emits an effect when the known coordinator changes or is lost.
     pub(super) fn publish_coordinator(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let coordinator = self.coordinator();
         self.dead_man.note(now, coordinator);
@@ -188,7 +188,7 @@ impl Election {
         }
     }
 
-    /// The text of an alarm: these nodes answered, and none of them could win.
+    /// Formats the alarm text for a round in which no responder could win.
     pub(super) fn describe(&self, ranked: &[Standing]) -> String {
         let nodes: Vec<NodeId> = ranked.iter().map(|standing| standing.member.node).collect();
         format!("{} of {} voters answered {nodes:?}, and none of them could win", ranked.len(), self.raft.voters.len())

@@ -1,4 +1,5 @@
-//! The dead-man switch (E6): if no coordinator is known for some seconds, Raft elects by itself. With strategy `raft` it always does.
+//! The dead-man switch (E6): enables Raft's native elections after a few seconds without a coordinator. With strategy
+//! `raft`, they are always enabled.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use image_cloud_base::time::Moment;
 
 use super::{Effect, Election, NativeElections, Strategy};
 
-/// Since when no coordinator has been known, and since when the switch has been on.
+/// Tracks how long the cluster has been leaderless and when native elections were enabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct DeadMan {
     without_since: Option<Moment>,
@@ -15,7 +16,7 @@ pub(super) struct DeadMan {
 }
 
 impl DeadMan {
-    /// Takes the coordinator that is known now, if there is one.
+    /// Updates the leaderless timer from the currently known coordinator.
     pub fn note(&mut self, now: Moment, coordinator: Option<Leadership>) {
         self.without_since = match coordinator {
             Some(_) => None,
@@ -23,12 +24,13 @@ impl DeadMan {
         };
     }
 
-    /// Begins to count anew how long no coordinator is known. A Failed node took part in nothing, so that time does not count.
+    /// Resets the leaderless timer. Time spent in the Failed state does not count, because the node was not
+    /// participating.
     pub fn begin_anew(&mut self) {
         self.without_since = None;
     }
 
-    /// For how long no coordinator has been known.
+    /// How long no coordinator has been known.
     pub fn lasted(&self, now: Moment) -> Duration {
         self.without_since.map_or(Duration::ZERO, |since| now.since(since))
     }
@@ -42,14 +44,14 @@ impl DeadMan {
         if self.switched_on_at.is_some() { NativeElections::On } else { NativeElections::Off }
     }
 
-    /// Whether there has been a coordinator since the switch was turned on. Until then Raft's own elections get the time that they need.
+    /// Whether there has been a coordinator since the switch was enabled. Until then, native elections are left to run.
     fn has_served(&self) -> bool {
         self.switched_on_at.is_some_and(|switched| self.without_since.is_none_or(|since| since > switched))
     }
 }
 
 impl Election {
-    /// Switches Raft's own elections on when they are needed.
+    /// Enables native elections when they are needed.
     pub(super) fn watch_dead_man(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let is_wanted = match self.settings.strategy {
             Strategy::Raft => true,
@@ -63,7 +65,8 @@ impl Election {
         }
     }
 
-    /// A majority answered a round, so the Bully election works. Switches Raft's own elections off if they have found a coordinator.
+    /// Disables native elections if they have produced a coordinator. Called when a quorum responds to a round, which
+    /// shows that the Bully election works.
     pub(super) fn relieve_dead_man(&mut self, effects: &mut Vec<Effect>) {
         if self.dead_man.has_served() {
             self.dead_man.switched_on_at = None;

@@ -1,29 +1,29 @@
-//! Nodes that must keep out of elections. An empty node whose incarnation is no voter keeps out until it becomes one (E0). A node with an
-//! older copy of its data keeps out for good.
+//! Election eligibility. An empty node is excluded from elections until its incarnation becomes a voter (E0). A node
+//! with stale data is excluded permanently.
 //!
-//! Two nodes may initialise the cluster at the same time. Both then write the same first entry, because they take each member's addresses
-//! from that member's own greeting.
+//! Two nodes may bootstrap the cluster concurrently. Both write the same first entry, because they take each member's
+//! addresses from that member's handshake.
 
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::time::Moment;
 
 use super::{Effect, Election, FirstStart, REPORT_INTERVAL};
 
-/// Whether this node must keep out of elections.
+/// Whether this node may participate in elections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum Belonging {
-    /// No peer has shown this node a membership to which it does not belong.
+    /// No peer has reported a membership that excludes this node.
     #[default]
     Undisputed,
-    /// This node has an empty log, and a peer has shown it a membership without its incarnation. Either the node is new, or its disk was
-    /// wiped. In the second case its old incarnation is a voter, so the node could vote twice.
+    /// This node has an empty log, and a peer reported a membership without its incarnation. The node is either new or
+    /// was wiped. If it was wiped, its old incarnation is a voter, so it could vote twice.
     Outsider,
-    /// This node's data is an older copy, which lacks later votes. So this node could vote twice, too.
+    /// This node's data is a stale copy that lacks later votes, so it could also vote twice.
     OldCopy,
 }
 
 impl Belonging {
-    /// A node that was started to join a cluster keeps out from the beginning.
+    /// Returns the eligibility at startup. A node that is joining an existing cluster starts out excluded.
     pub fn at_start(first_start: FirstStart) -> Self {
         match first_start {
             FirstStart::Never => Belonging::Outsider,
@@ -33,7 +33,7 @@ impl Belonging {
 }
 
 impl Election {
-    /// Reads the voters that a peer named in its answer. If this node has an empty log and is not among them, it keeps out.
+    /// Excludes this node if its log is empty and it is missing from the voters in a peer's response.
     pub(super) fn shown(&mut self, voters: &[MemberId], effects: &mut Vec<Effect>) {
         let is_left_out = !voters.is_empty() && !voters.contains(&self.settings.me);
         if is_left_out {
@@ -41,8 +41,8 @@ impl Election {
         }
     }
 
-    /// A peer says that the cluster has begun without this incarnation. A node with a log ignores that, because its own log names the
-    /// voters.
+    /// Handles a peer's report that the cluster was bootstrapped without this incarnation. A node with a log ignores
+    /// the report, because its own log lists the voters.
     pub(super) fn shut_out(&mut self, effects: &mut Vec<Effect>) {
         if self.raft.voters.is_empty() && self.membership == Belonging::Undisputed {
             let node = self.me();
@@ -56,7 +56,7 @@ impl Election {
         }
     }
 
-    /// Keeps this node out for good, because its data is an older copy.
+    /// Permanently excludes this node because its data is stale.
     pub(super) fn keep_out(&mut self, why: String, effects: &mut Vec<Effect>) {
         if self.membership != Belonging::OldCopy {
             self.stay_outside(Belonging::OldCopy, why, effects);
@@ -70,7 +70,8 @@ impl Election {
         effects.push(Effect::Alarm(why));
     }
 
-    /// Whether this node must keep out of every election. A new incarnation keeps out until its own Raft lists it as a voter.
+    /// Whether this node is excluded from all elections. A new incarnation is excluded until its local Raft state lists
+    /// it as a voter.
     pub fn is_outsider(&self) -> bool {
         match self.membership {
             Belonging::Undisputed => false,
@@ -83,13 +84,13 @@ impl Election {
         self.raft.voters.contains(&self.settings.me)
     }
 
-    /// Whether this node knows no membership yet. Then, as far as it knows, all logs are empty.
+    /// Whether this node has no membership yet, i.e. the cluster is not known to be bootstrapped.
     pub(super) fn is_before_first_start(&self) -> bool {
         self.raft.voters.is_empty()
     }
 
-    /// Reports the nodes that the first start waits for, and reports them again when they change. There is at most one report a second,
-    /// because a late answer may change them only for a moment.
+    /// Reports the nodes that bootstrap is waiting for, initially and on every change. Limited to one report per
+    /// second, because a late response can change the set briefly.
     pub(super) fn wait_for(&mut self, now: Moment, missing: Vec<NodeId>, effects: &mut Vec<Effect>) {
         let is_news = |(at, said): &(Moment, Vec<NodeId>)| *said != missing && now.since(*at) >= REPORT_INTERVAL;
         if self.calls.last_waiting.as_ref().is_none_or(is_news) {

@@ -1,4 +1,4 @@
-//! What goes into the election and what comes out of it.
+//! Inputs and effects of the election state machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,205 +10,202 @@ use image_cloud_base::protocol::election::{
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 use image_cloud_base::time::Moment;
 
-/// Raft as the election sees it: what the adapter reports whenever it changes.
+/// The Raft state relevant to the election. The Raft adapter reports it on every change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RaftView {
     /// The latest term that this node has seen.
     pub term: Term,
-    /// The leader of that term, if this node knows that a majority confirmed it (itself included).
+    /// The leader of that term (possibly this node), if it is known to be confirmed by a quorum.
     pub leader: Option<NodeId>,
-    /// Where this node's log ends.
+    /// Position of the last entry in this node's log.
     pub last_log: LogPosition,
-    /// The voters, empty before the first start.
+    /// The voters. Empty before bootstrap.
     pub voters: Vec<MemberId>,
-    /// Entries known to be committed.
+    /// Number of entries known to be committed.
     pub commit: u64,
-    /// Entries applied.
+    /// Number of applied entries.
     pub applied: u64,
-    /// Voters that granted the vote, while this node leads; empty where the library does not tell.
+    /// Leader only: the voters that granted their vote. Empty if the Raft library does not report them.
     pub votes: Vec<NodeId>,
-    /// While this node leads: where each voter's log is known to match.
+    /// Leader only: each voter's match position.
     pub matched: BTreeMap<MemberId, LogPosition>,
 }
 
-/// Everything that can happen to the election.
+/// An input to the election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
-    /// Time passes (every 5 ms by default).
+    /// Timer tick (every 5 ms by default).
     Tick,
-    /// Raft's state at this node has changed to this.
+    /// The local Raft state changed.
     Raft(RaftView),
-    /// The present load and state of this node.
+    /// This node's current load and state.
     Own {
         load: Load,
-        /// A Failed node takes part in nothing: it drops its round and answers nothing.
+        /// A Failed node does not participate: it abandons its round and sends no responses.
         state: NodeState,
     },
-    /// This node's failure detector (`core/liveness/`) takes a node for lost.
+    /// The local failure detector (`crates/core/src/failure_detector/`) suspects a node.
     Suspected {
         node: NodeId,
-        /// How the loss showed.
+        /// How the failure was detected.
         cause: Cause,
     },
-    /// The failure detector takes that node for lost no longer.
+    /// The failure detector no longer suspects a node.
     Trusted {
-        /// The node that is heard again.
+        /// The node that is reachable again.
         node: NodeId,
     },
-    /// A heartbeat of a peer. This node learns the peer's coordinator from it. It keeps the peer's load, to find a better coordinator (E4)
-    /// and to record it if Raft elects by itself.
+    /// A peer's heartbeat, which carries the peer's coordinator and load. The load is used to find a better coordinator
+    /// (E4) and to record the standings of a native Raft election.
     Heartbeat(Heartbeat),
-    /// The answer to a `StateSync` names this coordinator, which Raft has confirmed.
+    /// A `StateSync` response reported this Raft-confirmed coordinator.
     Learned(Leadership),
-    /// The answer to [`Effect::AskFinding`].
+    /// The probe result for [`Effect::AskFinding`].
     Found {
-        /// The round it was asked for.
+        /// The round that requested the probe.
         round: RoundId,
-        /// The node that it is about.
+        /// The probed node.
         node: NodeId,
-        /// What was found.
+        /// The probe verdict.
         finding: Finding,
     },
-    /// A message of a peer.
+    /// A message from a peer.
     Received {
-        /// The sender, in its present incarnation.
+        /// The sender's current incarnation.
         from: MemberId,
         message: ElectionMessage,
     },
-    /// A member refused this node because it is no member in its present incarnation.
+    /// A member rejected this node because its current incarnation is not in the membership.
     NotAMember,
-    /// This node's data is an older copy of its own: it has forgotten votes and entries that it had confirmed.
+    /// This node's data is stale: it lacks votes and entries that the node previously acknowledged.
     OldCopy {
-        /// What happened and what to do, for people.
+        /// Human-readable explanation and remedy.
         why: String,
     },
-    /// This node is to leave the membership. If it leads before the given time, it hands over.
+    /// This node is about to be removed from the membership and must step down if it is leader before `until`.
     GiveUpLead {
-        /// When it may lead again, if nobody has taken over.
+        /// When the node may lead again if no other node has taken over.
         until: Moment,
     },
-    /// For how long the log's disk has been working on a sync without finishing any; zero while nothing waits for it.
+    /// Disk stall report for the Raft log.
     Disk {
-        /// How long.
+        /// Time spent syncing since the last completed fsync. Zero if no sync is pending.
         waits: Duration,
     },
-    /// For how long no majority has confirmed an entry that this leader sent, less the time that sending its bytes may take. It is zero
-    /// while no entry waits.
+    /// Replication stall report for the leader.
     Entries {
-        /// How long.
+        /// Time that a sent entry has waited for a quorum acknowledgment, minus an allowance for transmitting it. Zero
+        /// if no entry is pending.
         unconfirmed: Duration,
     },
-    /// How long the last round trip to another node took.
+    /// The latest round-trip time to a peer.
     RoundTrip(Duration),
-    /// [`Effect::HandOver`] was not begun, because the other node is not ready. If it was begun, [`Input::Raft`] shows whether it succeeds.
+    /// [`Effect::HandOver`] was rejected because the target is not ready. The outcome of a transfer that did start
+    /// arrives as [`Input::Raft`].
     HandOverRefused {
         /// The `term` of that effect.
         term: Term,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// [`Effect::Campaign`] failed: Raft said no, or did not answer within 100 ms. A success shows only in [`Input::Raft`].
+    /// [`Effect::Campaign`] failed: Raft rejected it or did not respond within 100 ms. Success is reported only through
+    /// [`Input::Raft`].
     CampaignRefused {
         /// The `term` of that effect.
         term: Term,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
 }
 
-/// Everything that the election may want done.
+/// A side effect requested by the election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
     /// Send a message to one peer.
-    Send {
-        /// To whom.
-        to: NodeId,
-        /// The message.
-        message: ElectionMessage,
-    },
-    /// Find out by this node's own means whether that node is gone, and report [`Input::Found`] within 20 ms.
+    Send { to: NodeId, message: ElectionMessage },
+    /// Probe `node` and report the verdict as [`Input::Found`] within 20 ms.
     AskFinding {
-        /// For this round.
+        /// The round that needs the verdict.
         round: RoundId,
         node: NodeId,
     },
-    /// Ask Raft once to make this node leader. The election itself decides when to ask again.
+    /// Start a single Raft campaign. The election state machine schedules any retries.
     Campaign {
-        /// How.
+        /// The campaign type.
         campaign: Campaign,
-        /// The term of this node before the campaign. [`Input::CampaignRefused`] must repeat it.
+        /// This node's term before the campaign. [`Input::CampaignRefused`] must echo it.
         term: Term,
         /// The leadership that was found vacant.
         vacancy: Option<Leadership>,
-        /// For [`Campaign::Initialise`]: the first members.
+        /// The initial members, for [`Campaign::Initialise`].
         members: Vec<MemberId>,
     },
-    /// As leader: hand over to a caught-up node.
+    /// Transfer leadership to a caught-up node.
     HandOver {
-        /// To whom.
+        /// The transfer target.
         to: MemberId,
-        /// The term in which this node leads.
+        /// The term in which this node is leader.
         term: Term,
-        /// Why.
         cause: Cause,
-        /// Whether to wait until the new leader has got the entries that are on their way to it. False if entries do not arrive.
+        /// Whether to wait for in-flight entries to reach the target. `false` if replication is stalled.
         with_entries: bool,
     },
-    /// This node has handed over: log and record it. A hand-over that is the last step of an election stands in [`Effect::Decided`]
-    /// instead.
+    /// Log and record a completed leadership transfer. A transfer that completes an election is reported in
+    /// [`Effect::Decided`] instead.
     HandedOver {
-        /// The leadership that has ended.
+        /// The previous leadership.
         from: Leadership,
-        /// Who leads now.
+        /// The new leader.
         to: NodeId,
         cause: Cause,
-        /// How long it took.
+        /// Duration of the transfer.
         took: Duration,
     },
-    /// Switch Raft's native elections on or off. At the start they are off.
+    /// Enable or disable Raft's native elections. They are initially disabled.
     NativeElections(NativeElections),
-    /// This node knows a coordinator: Raft confirmed it in the latest known term, and it is not suspected. This is repeated for the same
-    /// leadership if the coordinator was suspected and is heard again.
+    /// A coordinator is known: Raft confirmed it in the latest known term and it is not suspected. Emitted again for
+    /// the same leadership when a suspected coordinator becomes reachable.
     CoordinatorConfirmed(Leadership),
-    /// No coordinator is known any more.
+    /// There is no longer a known coordinator.
     CoordinatorLost,
-    /// This node leads and hears no majority: send no appends and only one heartbeat a second, so that the others can elect another
-    /// coordinator. Go on answering probes, questions and requests for votes.
+    /// This leader lost contact with its quorum: stop sending appends and throttle heartbeats to one per second, so
+    /// that the other nodes can elect a new coordinator. Keep responding to probes, queries and vote requests.
     FallSilent,
-    /// This node hears a majority again, or does not lead any longer: send appends and heartbeats as usual.
+    /// This node regained its quorum or is no longer leader: resume normal appends and heartbeats.
     SpeakAgain,
-    /// This node has won an election, whose last step is done: print, log and record the result. Sent once, and only at the winner.
+    /// This node won an election and completed its last step: print, log and record the result. Emitted once, on the
+    /// winner only.
     Decided(ElectionResult),
-    /// Raft did not confirm this node: log it.
+    /// Log that Raft rejected this node's campaign.
     CampaignRefused {
         /// The term from which this node campaigned.
         term: Term,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// The other node was not ready to take over, so this node goes on leading: log it.
+    /// Log that the transfer target was not ready. This node remains leader.
     HandOverRefused {
-        /// Who should have taken over.
+        /// The transfer target.
         to: NodeId,
-        /// The term in which this node leads.
+        /// The term in which this node is leader.
         term: Term,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// Tell the operator.
+    /// Alert the operator.
     Alarm(String),
-    /// Tell people which nodes the first start waits for. Sent again when these nodes change.
+    /// Report the nodes that bootstrap is waiting for. Emitted again when that set changes.
     Waiting {
-        /// Nodes that have not answered.
+        /// Nodes that have not responded.
         missing: Vec<NodeId>,
     },
 }
 
-/// Whether Raft elects by itself, by randomised timeouts.
+/// Whether Raft runs its own elections, driven by randomized timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NativeElections {
-    /// Raft makes a node leader only after [`Effect::Campaign`] or [`Effect::HandOver`].
+    /// A node becomes leader only through [`Effect::Campaign`] or [`Effect::HandOver`].
     Off,
-    /// Raft also elects after timeouts of its own.
+    /// Raft also starts elections when its own election timeout fires.
     On,
 }

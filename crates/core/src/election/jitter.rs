@@ -1,18 +1,20 @@
-//! Random numbers for the back-offs, from a seed.
+//! Seeded pseudorandom jitter for backoffs.
 
 use std::time::Duration;
 
-/// SplitMix64 (Steele, Lea and Flood, 2014): one word of state that can be compared and hashed, which the model checker needs.
+/// SplitMix64 (Steele, Lea and Flood, 2014): one word of state that can be compared and hashed, which the model checker
+/// needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Jitter(u64);
 
 impl Jitter {
-    /// A generator that draws the same numbers again for the same seed.
+    /// Creates a generator. The same seed yields the same sequence.
     pub fn new(seed: u64) -> Self {
         Jitter(seed)
     }
 
-    /// Draws a duration below `limit`, in whole microseconds. It is zero if `limit` is less than a microsecond.
+    /// Returns a random duration below `limit`, with microsecond granularity. Returns zero if `limit` is less than a
+    /// microsecond.
     pub fn below(&mut self, limit: Duration) -> Duration {
         let limit = limit.as_micros() as u64;
         if limit == 0 {

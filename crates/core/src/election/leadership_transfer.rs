@@ -1,5 +1,5 @@
-//! One hand-over from its beginning to its end. Either it is the last step of an election whose least-loaded node was behind (E1), or
-//! `balance.rs` has decided that the lead should move (E4).
+//! Executes a leadership transfer. A transfer either completes an election whose least-loaded node had a lagging log
+//! (E1), or is requested by the policy in `rebalance.rs` (E4).
 
 use std::time::Duration;
 
@@ -11,27 +11,27 @@ use image_cloud_base::time::Moment;
 
 use super::{Effect, Election, Rule};
 
-/// A hand-over under way.
+/// An in-progress leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HandOver {
     pub to: MemberId,
     /// The term of this node's leadership.
     pub term: Term,
     cause: Cause,
-    /// The election whose last step this is. Its result is published when the hand-over is done.
+    /// The election that this transfer completes, if any. Its result is published when the transfer finishes.
     result: Option<ElectionResult>,
     stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
-    /// The other node has time to catch up until this moment.
+    /// Waiting for the target to catch up, with a deadline.
     CatchingUp { until: Moment },
-    /// Raft has been asked to transfer the lead.
+    /// The transfer has been requested from Raft.
     Asked { since: Moment },
 }
 
-/// The message of a coordinator that is about to hand over to this node.
+/// A coordinator's notice that it is about to transfer leadership to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Offer {
     pub from: Leadership,
@@ -40,14 +40,14 @@ pub(super) struct Offer {
 }
 
 impl Election {
-    /// E1: the winner of an election waits until the less loaded node has caught up.
+    /// E1: makes the election winner wait for the less loaded node to catch up.
     pub(super) fn prepare_hand_over(&mut self, now: Moment, to: MemberId, result: ElectionResult) {
         let (term, cause) = (result.coordinator.term, Cause::HandOver);
         let stage = Stage::CatchingUp { until: now + self.settings.catch_up };
         self.hand_over = Some(HandOver { to, term, cause, result: Some(result), stage });
     }
 
-    /// E4: hands over at once, to a node that has caught up.
+    /// E4: starts an immediate transfer to a caught-up node.
     pub(super) fn begin_hand_over(
         &mut self,
         now: Moment,
@@ -100,9 +100,10 @@ impl Election {
         }
     }
 
-    /// Raft did not begin the transfer, because the other node is not ready. So this node still leads.
+    /// Handles a transfer that Raft rejected because the target is not ready. This node remains leader.
     pub(super) fn hand_over_refused(&mut self, now: Moment, term: Term, why: String, effects: &mut Vec<Effect>) {
-        // If the refusal comes after the time limit, this node already counts as stuck. It is not, because Raft has begun no transfer.
+        // A rejection that arrives after the timeout finds this node marked as stuck. Clear the mark, because Raft
+        // never started the transfer.
         self.stuck.take_if(|stuck| *stuck == term);
         let is_asked = |hand_over: &&HandOver| hand_over.term == term && matches!(hand_over.stage, Stage::Asked { .. });
         let Some(to) = self.hand_over.as_ref().filter(is_asked).map(|hand_over| hand_over.to) else { return };
@@ -111,14 +112,14 @@ impl Election {
         self.finish_hand_over(now, None, effects);
     }
 
-    /// Whether that node has all that is committed, and an entry of this leader's term. Such an entry proves that the older ones match,
-    /// too.
+    /// Whether `member` has all committed entries and an entry from this leader's term. By log matching, the latter
+    /// proves that all earlier entries match.
     pub(super) fn has_caught_up(&self, member: MemberId) -> bool {
         self.lacks_at_most(0, member)
     }
 
-    /// Whether that node lacks at most the entries that may be on their way. While the ledger is written to, a follower gets the last
-    /// entries some milliseconds after the leader.
+    /// Whether `member` is caught up except for in-flight entries. Under write load, followers trail the leader by a
+    /// few milliseconds.
     pub(super) fn has_nearly_caught_up(&self, member: MemberId) -> bool {
         self.lacks_at_most(NEARLY_CAUGHT_UP, member)
     }
@@ -132,7 +133,7 @@ impl Election {
         is_close || !self.keeps(Rule::HandOverToCaughtUp)
     }
 
-    /// Ends the hand-over. If the other node leads now, `success` is the time that the hand-over took.
+    /// Finishes the transfer. `success` is its duration if the target became leader.
     pub(super) fn finish_hand_over(&mut self, now: Moment, success: Option<Duration>, effects: &mut Vec<Effect>) {
         let Some(HandOver { to, term, cause, result, .. }) = self.hand_over.take() else { return };
         self.balance.rest_until(now + self.settings.hand_over_cool_down);
@@ -149,14 +150,14 @@ impl Election {
         }
     }
 
-    /// A coordinator announces that it is about to hand over to this node, and why.
+    /// Records a coordinator's notice of an upcoming transfer to this node, and its cause.
     pub(super) fn offered(&mut self, now: Moment, from: MemberId, leadership: Leadership, cause: Cause) {
         if leadership.node == from.node && cause.is_hand_over() {
             self.offer = Some(Offer { from: leadership, cause, at: now });
         }
     }
 
-    /// Whether this node leads but its Raft refuses writes, because a transfer has failed and Raft still waits for it.
+    /// Whether this node is leader but Raft rejects writes because it is still waiting for a failed transfer.
     pub(super) fn is_stuck(&self) -> bool {
         self.stuck.is_some_and(|term| self.leads_in(term) && self.latest.is_none_or(|latest| latest.term <= term))
     }

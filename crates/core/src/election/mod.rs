@@ -1,90 +1,101 @@
-//! The load-based Bully election nominates a coordinator, and Raft confirms it.
+//! Load-based Bully election: nominates a coordinator, which Raft then confirms.
 //!
-//! No node is coordinator unless Raft has made it leader in the latest known term, whatever the nodes believe.
+//! A node is coordinator only if it is the Raft leader in the latest known term.
 //!
-//! # The journey of one election
+//! # Election walkthrough
 //!
-//! How the cluster replaces a lost coordinator. `core/liveness/` notices the loss, and `core/election/` does the rest.
+//! The steps below replace a failed coordinator. `crates/core/src/failure_detector/` detects the failure, and
+//! `crates/core/src/election/` does the rest.
 //!
 //! ```text
 //! node 3 (coordinator, term 4) ✗
 //! node 1                                        node 2
-//!   │ 1 connection closed, port refuses            │ 1 the same
+//!   │ 1 connection closed, connect refused         │ 1 likewise
 //!   │ 2 LoadQuery{round, vacancy (4, node 3)} ────▶│ 3 probes node 3 itself
-//!   │ ◀──── LoadResponse{load, log, found gone} ── │
+//!   │ ◀── LoadResponse{load, log, verdict Gone} ── │
 //!   │ 4 ranks: electable, load, id → node 2        │
 //!   │ 5 Election{standings, agreed death} ────────▶│ 6 checks the evidence, Ok
 //!   │                                              │ 7 campaigns ⇄ votes (Raft, term 5)
 //!   │ ◀──────────────── 8 Coordinator{term 5} ──── │ 9 prints and records the result
 //! ```
 //!
-//! 1. A node suspects the coordinator when its connection is closed and its port refuses (up to four probes, 2 ms apart, since a killed
-//!    process's port closes a little later), or when two ticks in a row find 150 ms without a heartbeat or 1.2 s without an append of Raft.
-//! 2. The node that suspects it opens a round (`round.rs`). The round names its vacancy, that is, the missing leadership by term *and*
-//!    node. So a late message about an older leadership counts for nothing.
-//! 3. Every node probes the coordinator itself, and freezes its own load for this vacancy (`answer.rs`).
-//! 4. The caller ranks the answers (E1, `rank.rs`).
-//! 5. The caller nominates the first in rank.
-//! 6. The nominee checks the evidence against its own finding, and answers `Ok` (`campaign.rs`).
-//! 7. The nominee campaigns (E3): at once if the death is agreed, else when the old leader's lease has run out. In both cases it needs the
-//!    votes of a majority, and a log that is long enough.
-//! 8. When Raft has made it leader, and never before, the nominee announces itself (E2, `confirm.rs`).
-//! 9. The new coordinator prints the result and records it in the log (E7). If the log of a less loaded node was behind, the coordinator
-//!    first tries to hand over to that node (E1, `hand_over.rs`).
+//! 1. A node suspects the coordinator when its connection closes and reconnecting is refused (up to four probes, 2 ms
+//!    apart, because a killed process's port closes slightly later), or when two consecutive ticks see 150 ms without a
+//!    heartbeat or 1.2 s without a Raft append.
+//! 2. That node, the *initiator*, starts a round (`round.rs`). The round identifies its *vacancy*, the lost leadership,
+//!    by term *and* node, so late messages about an older leadership are ignored.
+//! 3. Every node probes the coordinator independently and freezes its own load for this vacancy (`respond.rs`).
+//! 4. The initiator ranks the responses (E1, `ranking.rs`).
+//! 5. The initiator nominates the top-ranked node.
+//! 6. The nominee validates the evidence against its own probe verdict and responds with `Ok` (`campaign.rs`).
+//! 7. The nominee campaigns (E3): immediately after an agreed death, otherwise once the old leader's lease expires.
+//!    Either way it needs a quorum of votes and a sufficiently up-to-date log.
+//! 8. The nominee announces itself only after it has become the Raft leader (E2, `confirm.rs`).
+//! 9. The new coordinator prints the result and records it in the log (E7). If a less loaded node had a lagging log,
+//!    the coordinator first tries to transfer leadership to that node (E1, `leadership_transfer.rs`).
 //!
-//! A live coordinator hands over to a much better node, or at once if it must not lead any longer (E4, `balance.rs`). It falls silent when
-//! it hears no majority (E8, `cut_off.rs`).
+//! A live coordinator transfers leadership to a much better node, or immediately if it must step down (E4,
+//! `rebalance.rs`). It mutes itself when it loses contact with a quorum (E8, `check_quorum.rs`).
 //!
-//! # The rules
+//! # Rules
 //!
-//! Comments and tests name them by number.
+//! Comments and tests refer to these rules by number.
 //!
-//! - **E0, first start.** Empty nodes ask one another until all configured nodes have answered that their logs are empty. Then the first in
-//!   rank initialises the cluster with exactly those members. With `--bootstrap` a majority is enough, and the node with that option
-//!   initialises. Two nodes that initialise with the same members do no harm. A node with a log never initialises. An empty node whose
-//!   incarnation is not in the membership takes no part until `members add` or `replace` has made it a voter: a wiped voter could otherwise
-//!   vote twice under its old id. With `--join` an empty node does not even ask. A voter whose data is an older copy takes no part either,
-//!   once its leader has refused it (`core/membership/admission.rs`).
-//! - **E1, vacancy.** A node freezes its load when it is first asked about a vacancy, and answers with that load for the time of a round.
-//!   If two callers ranked different loads, each could nominate another node, and the votes would be split. Rank: electable, Active before
-//!   Recovering, `election.prefer` if it is set, load as printed, lowest id. A node is *electable* if its log ends at or after the logs of
-//!   a majority of all voters, because voters never elect a node with a shorter log. If the least-loaded node is behind, the winner hands
-//!   over to it when it has caught up, as the last step of the same election.
-//! - **E2, confirmed only.** `Coordinator` is announced only by a node that Raft has made leader in that term, while that term is the
-//!   latest. A message that is older than the latest known term changes nothing. A nominee that Raft refused waits for a jittered back-off
-//!   before it asks again.
-//! - **E3, two ways to campaign.** *Agreed death*: a majority of voters, the nominee among them, found *this* (term, coordinator) gone in
-//!   this round. Each found it by its own probe, or was told by the coordinator itself, which says so after a restart. Then the nominee
-//!   campaigns by the transfer path, on which voters grant their votes at once, as they do when a leader hands over. Otherwise it campaigns
-//!   by pre-vote, which voters grant only when the lease has run out. Every wait on Raft ends after 100 ms. If the nominee is lost, or has
-//!   not won within a second, the next in rank is nominated. With a pre-vote that second begins after the lease. A nominee repeats its
-//!   pre-vote after each back-off, except while its vote requests may still be answered (`raft/group.rs`). A split vote is
-//!   therefore retried after 600 ms by default.
-//! - **E4, hand-over of a live coordinator.** The lead moves to a node that has been better for long, and moves at once if the coordinator
-//!   must not lead any longer. Conditions below.
-//! - **E5, eligibility.** A Failed node takes part in nothing. A Recovering one votes and appends, gets no jobs, and is nominated only if
-//!   no Active electable node answered, or none of them won. A Stopping one votes, appends and answers, and is never nominated.
-//! - **E6, dead-man switch.** After three seconds without a confirmed leader, Raft's native elections are switched on. They are switched
-//!   off when there has been a leader again and a majority answers a later Bully round. Strategy `raft` is the same switch, always on.
-//! - **E7, every election keeps its reason.** The leader records in the log who called the election or handed over, why, every node's load,
-//!   the votes and the time. The last 64 elections are kept.
-//! - **E8, silence without a majority.** A coordinator that has heard no majority for 300 ms, or for three round trips if they take longer,
-//!   sends no appends and only one heartbeat a second until it hears a majority again. Otherwise its messages might still arrive, and keep
-//!   the others from electing. It still answers greetings, probes and requests for votes.
+//! - **E0, bootstrap.** Empty nodes query each other until every configured node has reported an empty log. The
+//!   top-ranked node then initializes the cluster with exactly those members. With `--bootstrap`, a majority is
+//!   sufficient and the node with that flag initializes. Concurrent initialization with the same members is harmless. A
+//!   node with a log never initializes. An empty node whose incarnation is not in the membership is excluded until
+//!   `members add` or `replace` makes it a voter, since a wiped voter could otherwise vote twice under its old ID. With
+//!   `--join`, an empty node sends no queries. A voter with stale data is also excluded once its leader has rejected it
+//!   (`crates/core/src/membership/connection_policy.rs`).
+//! - **E1, vacancy.** A node freezes its load on the first query for a vacancy and reports that load for one round
+//!   timeout. Otherwise two initiators could rank different loads, nominate different nodes and split the vote. The
+//!   rank order is: electable, Active before Recovering, `election.prefer` if set, load as printed, lowest ID. A node
+//!   is *electable* if its log is at least as up to date as the logs of a majority of all voters, because voters reject
+//!   a candidate with an older log. If the least-loaded node is lagging, the winner transfers leadership to it once it
+//!   has caught up, as the last step of the same election.
+//! - **E2, Raft confirmation.** A node announces `Coordinator` only if it is the Raft leader in that term and that term
+//!   is the latest. Messages older than the latest known term are ignored. A nominee that Raft rejected retries after a
+//!   jittered backoff.
+//! - **E3, campaign types.** *Agreed death* means that a majority of voters, including the nominee, reported *this*
+//!   (term, coordinator) as gone in this round. Each verdict comes from the voter's own probe, or from the coordinator
+//!   itself, which reports the loss after a restart. The nominee then campaigns on the transfer path, where voters
+//!   grant votes immediately, as in a leadership transfer. Otherwise it uses pre-vote, which voters grant only after
+//!   the lease expires. Every Raft call times out after 100 ms. If the nominee is suspected or has not won within a
+//!   second, the next-ranked node is nominated. With pre-vote, that second starts after the lease. A nominee retries
+//!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/group.rs`), so by default a
+//!   split vote is retried after 600 ms.
+//! - **E4, leadership transfer.** Leadership moves to a node that has been consistently better, and moves immediately
+//!   if the coordinator must step down. See the conditions below.
+//! - **E5, eligibility.** A Failed node does not participate. A Recovering node votes and appends, receives no jobs,
+//!   and is nominated only if no electable Active node responded or won. A Stopping node votes, appends and responds,
+//!   but is never nominated.
+//! - **E6, dead-man switch.** After three seconds without a confirmed leader, Raft's native elections are enabled. They
+//!   are disabled once there has been a leader again and a quorum responds to a later Bully round. Strategy `raft`
+//!   keeps the switch on permanently.
+//! - **E7, election history.** The leader records in the log the node that initiated the election or transfer, the
+//!   cause, every node's load, the votes and the time. The last 64 elections are retained.
+//! - **E8, check-quorum.** A coordinator that has had no contact with a quorum for 300 ms, or three round trips if that
+//!   is longer, stops sending appends and sends only one heartbeat per second until contact resumes. Otherwise its
+//!   messages might still arrive and prevent a new election. It still responds to handshakes, probes and vote requests.
 //!
-//! The conditions of E4:
+//! Conditions for E4:
 //!
-//! - *A better node* comes before the coordinator in `election.prefer`, or is equal there and has a load that is lower by
-//!   `hand_over_margin` and by a quarter of the coordinator's load. What leading itself costs is first subtracted from the coordinator's
-//!   load. The node must have been better for `hand_over_hold_s` without a break, and `hand_over_cooldown_s` must have passed since the
-//!   last election or attempt. Strategy `raft` has no such hand-over.
-//! - *A coordinator must not lead any longer* if it was told to stop, if it is to leave the membership, if its disk has finished no sync
-//!   for `disk_stall_ms`, or if no majority has confirmed an entry for four times as long. In the last case the new coordinator does not
-//!   wait for the entries that are on their way, because a link may let heartbeats pass and lose whatever is larger.
-//! - *The new coordinator* is always a voter that is heard, that has all that is committed, and whose own disk is not slow at this moment.
-//!   It is Active. Only a coordinator that must not lead any longer hands over to a Recovering node, if no Active one is ready.
-//! - *A transfer that does not succeed* within 800 ms leaves a leader that refuses writes. That leader calls a round about itself. The
-//!   others take its word that it is gone, so they agree at once, as after a death (E3).
+//! - *A better node* precedes the coordinator in `election.prefer`, or ties with it and has a load that is lower by
+//!   both `hand_over_margin` and a quarter of the coordinator's load. The leadership overhead is first subtracted from
+//!   the coordinator's load. The node must have been continuously better for `hand_over_hold_s`, and
+//!   `hand_over_cooldown_s` must have elapsed since the last election or transfer attempt. Strategy `raft` has no such
+//!   transfers.
+//! - *A coordinator must step down* if it is shutting down, if it is being removed from the membership, if its disk has
+//!   completed no fsync for `disk_stall_ms`, or if no entry has been acknowledged by a quorum for four times as long.
+//!   In the last case, the new coordinator does not wait for in-flight entries, because a network link may deliver
+//!   heartbeats but drop larger messages.
+//! - *The transfer target* is always a reachable voter that has all committed entries and whose disk is not currently
+//!   slow. It must be Active, except that a coordinator that must step down falls back to a Recovering node if no
+//!   Active node is ready.
+//! - *A transfer that does not complete* within 800 ms leaves a leader that rejects writes. That leader starts a round
+//!   for its own leadership. The other nodes treat this as proof that it is gone and agree immediately, as after a
+//!   crash (E3).
 
 mod campaign;
 mod check_quorum;
@@ -122,7 +133,7 @@ use rebalance::Balance;
 use respond::Answer;
 use round::{Calls, Round, Stage};
 
-/// The election at one node.
+/// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Election {
     settings: Settings,
@@ -130,54 +141,54 @@ pub struct Election {
     load: Load,
     state: NodeState,
     raft: RaftView,
-    /// The latest leadership that this node knows to have been confirmed, even if it is vacant now.
+    /// The latest leadership known to have been confirmed, even if it is now vacant.
     latest: Option<Leadership>,
-    /// The coordinator that was last published by `CoordinatorConfirmed`; `None` after `CoordinatorLost`.
+    /// The coordinator last published by `CoordinatorConfirmed`, or `None` after `CoordinatorLost`.
     published: Option<Leadership>,
     suspected: BTreeMap<NodeId, Suspicion>,
     peer_reports: BTreeMap<NodeId, PeerReport>,
     membership: Belonging,
     calls: Calls,
     round: Option<Round>,
-    /// This node's answer to the last round of each caller, itself included.
+    /// This node's response to the latest round of each initiator, including itself.
     answers: BTreeMap<NodeId, Answer>,
     candidacy: Option<Candidacy>,
-    /// A candidacy whose time ran out: a vote may still be under way.
+    /// A candidacy that timed out, but whose votes may still be in flight.
     expired: Option<Candidacy>,
-    /// This node's campaigns in the last vacancy in which it campaigned. Another campaign there must wait for the back-off.
+    /// This node's campaigns for the most recent vacancy. Further campaigns for that vacancy must wait for the backoff.
     campaigns: Option<Campaigns>,
     /// The last term in which this node announced itself.
     announced: Term,
     hand_over: Option<HandOver>,
     balance: Balance,
-    /// The last hand-over to this node that a coordinator announced.
+    /// The latest notice of a leadership transfer to this node.
     offer: Option<Offer>,
-    /// For how long this node's disk has been working on a sync without finishing any.
+    /// Time that the local disk has spent syncing without completing an fsync.
     disk_waits: Duration,
-    /// For how long no majority has confirmed an entry that this leader sent.
+    /// Time that an entry sent by this leader has waited for a quorum acknowledgment.
     unconfirmed: Duration,
-    /// Until this moment the node hands over whenever it leads, because it is to leave the membership.
+    /// Until this time, the node steps down whenever it is leader, because it is being removed from the membership.
     must_not_lead_until: Moment,
-    /// The term in which a hand-over failed: this node leads, but its Raft refuses writes.
+    /// The term in which a transfer failed, leaving this node as a leader that rejects writes.
     stuck: Option<Term>,
-    /// Since when this node has led without hearing a majority of the voters.
+    /// When this leader lost contact with a quorum.
     deaf_since: Option<Moment>,
-    /// Whether this node has led for too long without hearing a majority, and so is silent (E8).
+    /// Whether this leader has been without a quorum for too long and is muted (E8).
     is_cut_off: bool,
-    /// How long the last round trip to another node took.
+    /// The latest round-trip time to a peer.
     round_trip: Duration,
     dead_man: DeadMan,
     last_alarm: Option<Moment>,
 }
 
-/// Why this node takes another one for lost, and since when.
+/// Why and since when a peer is suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Suspicion {
     cause: Cause,
     since: Moment,
 }
 
-/// What the election keeps of a peer's last heartbeat.
+/// The election-related fields of a peer's latest heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PeerReport {
     member: MemberId,
@@ -187,24 +198,24 @@ struct PeerReport {
     disk_waits: Duration,
 }
 
-/// What this node is doing in an election.
+/// This node's current election phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// This node runs no round, is no nominee and is not handing over.
+    /// No round, candidacy or leadership transfer is in progress.
     Idle,
-    /// This node called a round and waits for the answers.
+    /// This node started a round and is collecting responses.
     Calling,
     /// This node's round has a nominee, which Raft has not confirmed yet.
     Nominated,
-    /// This node is the nominee and asks Raft.
+    /// This node is the nominee and is running a Raft campaign.
     Campaigning,
-    /// This node is the nominee, Raft said no, and it waits for its back-off to pass.
+    /// This node is the nominee and is backing off after Raft rejected its campaign.
     RaftSaidNo,
-    /// This node leads, and another node is to take over.
+    /// This node is transferring leadership to another node.
     HandingOver,
 }
 
-/// The nomination in a round that this node called.
+/// The nomination in a round that this node initiated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nomination<'a> {
     pub round: RoundId,
@@ -214,8 +225,8 @@ pub struct Nomination<'a> {
 }
 
 impl Election {
-    /// An election in which nothing has happened yet. Each start of a process needs another seed, because the back-offs and the first round
-    /// number come from it.
+    /// Creates the initial state. Each process start needs a different `seed`, which determines the backoff jitter and
+    /// the first round number.
     pub fn new(settings: Settings, seed: u64) -> Self {
         Election {
             jitter: Jitter::new(seed),
@@ -250,7 +261,7 @@ impl Election {
         }
     }
 
-    /// Takes one input at `now` and returns what is to be done, in order.
+    /// Processes one input at `now` and returns the effects to execute, in order.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.handle(now, input, &mut effects);
@@ -345,7 +356,8 @@ impl Election {
         }
     }
 
-    /// Sends a message. One to this node itself is taken at once, so that a caller that is its own nominee obeys the same rules.
+    /// Sends a message. Messages to this node are handled inline, so that an initiator that nominates itself follows
+    /// the same code path.
     fn post(&mut self, now: Moment, to: NodeId, message: ElectionMessage, effects: &mut Vec<Effect>) {
         if to == self.me() {
             self.receive(now, self.settings.me, message, effects);
@@ -354,7 +366,7 @@ impl Election {
         }
     }
 
-    /// Raises an alarm for the operator. An alarm less than a second after the last one is dropped.
+    /// Raises an operator alarm. Rate-limited to one per second; excess alarms are dropped.
     fn alarm(&mut self, now: Moment, text: String, effects: &mut Vec<Effect>) {
         if self.last_alarm.is_none_or(|last| now.since(last) >= REPORT_INTERVAL) {
             self.last_alarm = Some(now);
@@ -370,7 +382,7 @@ impl Election {
         self.nodes().into_iter().filter(|node| *node != self.me()).collect()
     }
 
-    /// The nodes that take part in elections: before the first start all that are configured, and later those of the voters.
+    /// Returns the election participants: all configured nodes before bootstrap, and the voters afterward.
     fn nodes(&self) -> Vec<NodeId> {
         if self.is_before_first_start() {
             return self.settings.nodes.clone();
@@ -381,7 +393,7 @@ impl Election {
         nodes
     }
 
-    /// Whether this node heeds messages of that member. If a node has two incarnations, only the one that is a voter counts.
+    /// Whether messages from `member` are accepted. If a node has two incarnations, only the voter is accepted.
     fn counts(&self, member: MemberId) -> bool {
         if self.is_before_first_start() {
             self.settings.nodes.contains(&member.node)
@@ -390,7 +402,8 @@ impl Election {
         }
     }
 
-    /// Whether that rule is in force. Always true, except in tests that break one rule on purpose, to see that they notice.
+    /// Whether `rule` is enforced. Always `true`, except in mutation tests that disable a rule to verify that the
+    /// violation is detected.
     fn keeps(&self, rule: Rule) -> bool {
         !self.settings.broken.contains(&rule)
     }
@@ -399,7 +412,7 @@ impl Election {
         self.state != NodeState::Failed && !self.is_outsider()
     }
 
-    /// The confirmed coordinator that this node knows: in the latest known term and not suspected.
+    /// Returns the confirmed coordinator, if it belongs to the latest known term and is not suspected.
     pub fn coordinator(&self) -> Option<Leadership> {
         self.latest.filter(|latest| {
             let in_latest_term = latest.term >= self.raft.term;
@@ -412,7 +425,7 @@ impl Election {
         })
     }
 
-    /// What this node is doing in an election.
+    /// Returns this node's current election phase.
     pub fn phase(&self) -> Phase {
         match (&self.candidacy, &self.hand_over, &self.round) {
             (Some(candidacy), _, _) => candidacy.phase(),
@@ -423,12 +436,12 @@ impl Election {
         }
     }
 
-    /// The round in which this node is the nominee, if it has accepted a nomination. Only the model checker asks.
+    /// Returns the round in which this node accepted a nomination, if any. Used only by the model checker.
     pub fn nominated_in(&self) -> Option<RoundId> {
         self.candidacy.as_ref().map(|candidacy| candidacy.round)
     }
 
-    /// The nomination in the round that this node called, if that round has a nominee. Only the model checker asks.
+    /// Returns the nomination in this node's own round, if it has one. Used only by the model checker.
     pub fn nomination(&self) -> Option<Nomination<'_>> {
         let round = self.round.as_ref()?;
         let Stage::Nominated(stage) = &round.stage else { return None };
@@ -436,5 +449,5 @@ impl Election {
     }
 }
 
-/// Least time between two alarms, and between two reports of the nodes that the first start waits for.
+/// Minimum interval between alarms, and between reports of the nodes that bootstrap is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Which node should lead, calculated from the standings in the answers of one round.
+//! Ranks candidates from the standings collected in one round.
 
 use std::cmp::Ordering;
 
@@ -7,20 +7,20 @@ use image_cloud_base::protocol::election::{Campaign, Finding, Standing};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 
-/// How many voters answered a round, and what they found.
+/// Tally of the voters' probe verdicts in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// Voters that answered.
+    /// Voters that responded.
     pub answered: usize,
-    /// Voters that found the coordinator gone.
+    /// Voters that reported the coordinator as gone.
     pub gone: usize,
-    /// Voters that see no working coordinator: it is gone, its Raft is silent, or they know none.
+    /// Voters without a working coordinator: it is gone, its Raft is unresponsive, or none is known.
     pub without: usize,
     majority: usize,
 }
 
 impl Evidence {
-    /// Counts the answers of voters. Answers of other nodes do not count.
+    /// Tallies the voters' responses. Responses from non-voters are ignored.
     pub fn of(standings: &[Standing], voters: &[MemberId]) -> Self {
         let findings: Vec<Finding> = standings
             .iter()
@@ -35,13 +35,14 @@ impl Evidence {
         }
     }
 
-    /// Whether enough voters answered for any election to succeed.
+    /// Whether enough voters responded for an election to succeed.
     pub fn is_from_majority(self) -> bool {
         self.answered >= self.majority
     }
 
-    /// How a nominee with this `finding` may ask Raft (E3), if at all. It may take the transfer path only if it and a majority found the
-    /// coordinator gone. It may ask for a pre-vote if a majority sees no working coordinator.
+    /// Returns the campaign type permitted for a nominee with the given verdict (E3), if any. The transfer path
+    /// requires that both the nominee and a quorum report the coordinator as gone. Pre-vote requires a quorum without a
+    /// working coordinator.
     pub fn campaign(self, finding: Finding) -> Option<Campaign> {
         if self.gone >= self.majority && finding == Finding::Gone {
             Some(Campaign::AgreedDeath)
@@ -53,8 +54,8 @@ impl Evidence {
     }
 }
 
-/// Whether a candidate's log is at least as long as the logs of a majority of all voters, itself included (E1). Otherwise Raft never elects
-/// it, even if it lacks only one entry.
+/// Whether the candidate's log is at least as up to date as the logs of a majority of all voters, including itself
+/// (E1). Otherwise Raft cannot elect it, even if it is only one entry behind.
 pub fn is_electable(candidate: &Standing, standings: &[Standing], voters: &[MemberId]) -> bool {
     let covered = standings
         .iter()
@@ -63,13 +64,13 @@ pub fn is_electable(candidate: &Standing, standings: &[Standing], voters: &[Memb
     voters.contains(&candidate.member) && covered >= majority(voters.len())
 }
 
-/// A node's place in the preferred order, where 0 comes first. All nodes that are not named there share the place after the last.
+/// Returns the index of `node` in the preference list (lower is better). Unlisted nodes tie for last.
 pub fn preference(prefer: &[NodeId], node: NodeId) -> usize {
     prefer.iter().position(|preferred| *preferred == node).unwrap_or(prefer.len())
 }
 
-/// The standings in rank order: electable first, then Active before Recovering (E5), then the preferred order if there is one, then
-/// the lowest load, then the lowest id.
+/// Sorts standings by rank: electable first, then Active before Recovering (E5), then preference order, then lowest
+/// load, then lowest ID.
 pub fn in_rank_order(mut standings: Vec<Standing>, voters: &[MemberId], prefer: &[NodeId]) -> Vec<Standing> {
     let electable: Vec<MemberId> = standings
         .iter()
@@ -82,7 +83,7 @@ pub fn in_rank_order(mut standings: Vec<Standing>, voters: &[MemberId], prefer: 
     standings
 }
 
-/// The rank order among nodes that are all electable, or all not.
+/// Compares two nodes by rank, ignoring electability.
 fn by_merit(a: &Standing, b: &Standing, prefer: &[NodeId]) -> Ordering {
     let key = |standing: &Standing| {
         let node = standing.member.node;
@@ -91,8 +92,8 @@ fn by_merit(a: &Standing, b: &Standing, prefer: &[NodeId]) -> Ordering {
     key(a).cmp(&key(b))
 }
 
-/// The candidates of a round in rank order. These are the electable nodes, except a node that is stopping, and a coordinator that believes
-/// that it still leads: its Raft cannot campaign.
+/// Returns the electable nodes in rank order, excluding Stopping nodes and a coordinator that is still Raft leader
+/// locally and therefore cannot campaign.
 pub fn candidates(ranked: &[Standing], voters: &[MemberId], vacancy: Option<Leadership>) -> Vec<NodeId> {
     let still_leads = |standing: &Standing| {
         matches!(standing.finding, Finding::Alive | Finding::RaftSilent)
@@ -106,8 +107,8 @@ pub fn candidates(ranked: &[Standing], voters: &[MemberId], vacancy: Option<Lead
         .collect()
 }
 
-/// The node to which `winner` hands over as the last step of its election (E1). It is a voter that was behind, and is better than the
-/// winner by state, preferred order or load. Equal nodes are not worth a hand-over.
+/// Finds the transfer target for the last step of `winner`'s election (E1): a lagging voter that beats the winner on
+/// state, preference or load. A tie does not justify a transfer.
 pub fn better_but_behind(
     ranked: &[Standing],
     voters: &[MemberId],

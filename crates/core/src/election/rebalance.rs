@@ -1,12 +1,16 @@
-//! Decides when a live coordinator hands over (E4). If it must not lead any longer, it does so at once. To a better node it hands over only
-//! rarely, because each move costs a few milliseconds without a leader. If the lead followed every change of the loads, it would move
-//! thousands of times an hour.
+//! Leadership transfer policy for a live coordinator (E4).
 //!
-//! Another node must be less loaded by one job per worker for 30 s. Placement keeps the loads of all nodes closer together than that, so a
-//! larger gap that lasts comes from load that placement does not see. The cost of leading (0.25) is an allowance, not a measurement.
+//! A coordinator that must step down transfers immediately. Transfers to a better node are deliberately rare, because
+//! each one leaves the cluster leaderless for a few milliseconds. Following every load change would cause thousands of
+//! transfers per hour.
 //!
-//! A hand-over is enough against a stalled disk. While the cluster can commit, some follower has all that is committed, and the stalled
-//! node's vote is not needed. If all disks stall, as those of one machine do, the lead stays.
+//! The target's load must be lower by one job per worker for 30 s. Placement keeps loads closer than that, so a larger
+//! sustained gap indicates load that placement cannot see. The leadership overhead (0.25) is an allowance, not a
+//! measurement.
+//!
+//! A transfer is sufficient to handle a stalled disk: as long as the cluster can commit, some follower has all
+//! committed entries and the stalled node's vote is not needed. If all disks stall, e.g. on a single machine,
+//! leadership does not move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,45 +23,45 @@ use image_cloud_base::time::Moment;
 use super::ranking::preference;
 use super::{Effect, Election, PeerReport, Rule, Strategy};
 
-/// The longest break between two comparisons of the loads. After a longer break, such as a pause of this process, the hold time of every
-/// node begins anew.
+/// Maximum gap between two load comparisons. A longer gap, e.g. a process pause, resets the hold timer of every node.
 const LONGEST_BREAK: Duration = Duration::from_secs(1);
 
-/// The gap between two loads must be at least the coordinator's load divided by this number. When some tens of jobs wait, chance alone
-/// makes a gap as large as the margin.
+/// The load gap must be at least the coordinator's load divided by this value. With dozens of queued jobs, random
+/// variation alone reaches the margin.
 const GAP_DIVISOR: u32 = 4;
 
-/// A majority may take this many times `disk_stall` to confirm an entry, because each member has a disk and a link that may be slow.
+/// Replication timeout as a multiple of `disk_stall`. It is longer because any member's disk or network link may be
+/// slow.
 const STALLS_PER_CONFIRMATION: u32 = 4;
 
-/// What a coordinator remembers in order to decide about a hand-over.
+/// Coordinator-side state for deciding when to transfer leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Balance {
-    /// Since when each node has been the better coordinator, without a break.
+    /// For each better node, the time since which it has been continuously better.
     better_since: BTreeMap<NodeId, Moment>,
     /// When the loads were last compared.
     last_compared: Moment,
-    /// When the cool-down ends. Until then the lead does not move to a better node.
+    /// End of the cooldown, which suppresses transfers to a better node.
     cool_down_until: Moment,
-    /// Nodes that were not ready to take over. A coordinator that must not lead any longer asks them last.
+    /// Targets that were not ready to take over. A coordinator that must step down tries them last.
     declined: BTreeSet<NodeId>,
-    /// When such a coordinator may ask the next node.
+    /// Earliest time at which a coordinator that must step down may try the next target.
     ask_again_at: Moment,
 }
 
 impl Balance {
-    /// Extends the cool-down to that moment.
+    /// Extends the cooldown. Never shortens it.
     pub fn rest_until(&mut self, moment: Moment) {
         self.cool_down_until = self.cool_down_until.max(moment);
     }
 
-    /// Notes that `node` was not ready to take over.
+    /// Records that `node` was not ready to take over.
     pub fn declined(&mut self, ask_again_at: Moment, node: NodeId) {
         self.declined.insert(node);
         self.ask_again_at = ask_again_at;
     }
 
-    /// Forgets everything but the cool-down, because this node begins or ends a leadership.
+    /// Resets everything except the cooldown. Called when this node gains or loses leadership.
     pub fn begin_anew(&mut self) {
         let cool_down_until = self.cool_down_until;
         *self = Balance { cool_down_until, ..Balance::default() };
@@ -82,14 +86,14 @@ impl Election {
         }
     }
 
-    /// Notes which nodes would be the better coordinator, and since when.
+    /// Starts or clears each peer's hold timer, depending on whether it would be a better coordinator.
     fn note_better_nodes(&mut self, now: Moment) {
         if now.since(self.balance.last_compared) > LONGEST_BREAK {
             self.balance.better_since.clear();
         }
         self.balance.last_compared = now;
         for (node, report) in &self.peer_reports {
-            // The node's last entries may be on their way at this moment. Whether it has them is checked before the hand-over.
+            // Tolerate in-flight entries here. Full catch-up is checked just before the transfer.
             let is_ready = self.is_ready_but_for_entries(report) && self.has_nearly_caught_up(report.member);
             if is_ready && self.reason_to_prefer(report).is_some() {
                 self.balance.better_since.entry(*node).or_insert(now);
@@ -99,7 +103,7 @@ impl Election {
         }
     }
 
-    /// Why that node would be a better coordinator than this one; `None` if it would not.
+    /// Returns the reason why the peer would be a better coordinator, if any.
     fn reason_to_prefer(&self, report: &PeerReport) -> Option<Cause> {
         let prefer = &self.settings.prefer;
         let (own, other) = (preference(prefer, self.me()), preference(prefer, report.member.node));
@@ -114,7 +118,7 @@ impl Election {
 
     fn is_much_less_loaded(&self, report: &PeerReport) -> bool {
         let own = self.load.hundredths();
-        // The cost of leading would move along with the lead, so it does not count.
+        // Exclude the leadership overhead, which would move to the new leader.
         let gap =
             own.saturating_sub(self.settings.hand_over_cost.hundredths()).saturating_sub(report.load.hundredths());
         if self.keeps(Rule::Margin) {
@@ -124,21 +128,21 @@ impl Election {
         }
     }
 
-    /// Whether that node could take over at once.
+    /// Whether the peer could take over immediately.
     fn is_ready(&self, report: &PeerReport) -> bool {
         self.is_ready_but_for_entries(report) && self.has_caught_up(report.member)
     }
 
-    /// Whether that node could take over if it had all entries.
+    /// Whether the peer could take over, ignoring replication lag.
     fn is_ready_but_for_entries(&self, report: &PeerReport) -> bool {
         self.raft.voters.contains(&report.member)
             && !self.suspected.contains_key(&report.member.node)
             && matches!(report.state, NodeState::Active | NodeState::Recovering)
-            // Nodes on one machine may share a disk. If that stalls, the other node could not even store a vote for itself.
+            // Colocated nodes may share a disk. If it stalls, the peer cannot even persist its own vote.
             && report.disk_waits < self.settings.disk_stall / 2
     }
 
-    /// Hands over to the best of the nodes that have been better for the hold time, unless the cool-down still lasts.
+    /// Transfers leadership to the best node that has been better for the hold time, unless the cooldown is active.
     fn hand_over_to_better(&mut self, now: Moment, term: Term, effects: &mut Vec<Effect>) {
         if now < self.balance.cool_down_until && self.keeps(Rule::CoolDown) {
             return;
@@ -157,7 +161,7 @@ impl Election {
         }
     }
 
-    /// Why this node must not lead any longer; `None` if it may.
+    /// Returns the reason why this node must step down, if any.
     pub(super) fn must_leave(&self, now: Moment) -> Option<Cause> {
         if self.state == NodeState::Stopping {
             Some(Cause::PlannedStop)
@@ -172,13 +176,13 @@ impl Election {
         }
     }
 
-    /// Whether no majority has confirmed an entry for too long. This happens even while all nodes are heard, if a link loses large packets
-    /// and lets heartbeats pass.
+    /// Whether an entry has waited too long for a quorum acknowledgment. This can happen with all nodes reachable, if a
+    /// network link drops large packets but delivers heartbeats.
     pub(super) fn confirms_nothing(&self) -> bool {
         self.unconfirmed >= STALLS_PER_CONFIRMATION * self.settings.disk_stall
     }
 
-    /// Hands over to the best node that is ready, if there is one, because this node must not lead any longer.
+    /// Steps down by transferring leadership to the best ready node, if there is one.
     fn hand_over_to_ready(&mut self, now: Moment, term: Term, cause: Cause, effects: &mut Vec<Effect>) {
         if now < self.balance.ask_again_at {
             return;

@@ -1,4 +1,5 @@
-//! How this node answers a round: with its load, which is frozen for the vacancy, and with its own finding about the lost coordinator.
+//! Responder side of an election round: reports this node's load, frozen per vacancy, and its probe verdict on the
+//! suspected coordinator.
 
 use image_cloud_base::id::{Load, MemberId, NodeId};
 use image_cloud_base::protocol::election::{ElectionMessage, Finding, RoundId, Standing};
@@ -7,17 +8,17 @@ use image_cloud_base::time::Moment;
 
 use super::{Effect, Election};
 
-/// This node's answer to one round. This node keeps it, to check a later nomination against it (E3).
+/// This node's response to one round, retained to validate a later nomination (E3).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Answer {
     pub round: RoundId,
     pub vacancy: Option<Leadership>,
     pub asked_at: Moment,
     load: Load,
-    /// When this node was first asked about the vacancy, and so froze its load.
+    /// When the load was frozen, i.e. when the first query for this vacancy arrived.
     frozen_at: Moment,
     state: NodeState,
-    /// `None` while this node still probes the coordinator.
+    /// `None` while the probe of the coordinator is in flight.
     pub finding: Option<Finding>,
 }
 
@@ -30,12 +31,12 @@ impl Election {
         vacancy: Option<Leadership>,
         effects: &mut Vec<Effect>,
     ) {
-        // A repeated question must not be answered with another load than the first time.
+        // Ignore duplicate queries, so that a round never gets two different loads.
         let is_repeated = self.answers.get(&round.caller).is_some_and(|answer| answer.round == round);
         if from.node != round.caller || is_repeated {
             return;
         }
-        // All callers that ask at this time must rank the same load, or each nominates another node.
+        // Concurrent initiators must rank the same load, or they could nominate different nodes.
         let has_frozen_load =
             |answer: &&Answer| answer.vacancy == vacancy && now.since(answer.frozen_at) < self.settings.round_timeout;
         let frozen = self.answers.values().find(has_frozen_load).map(|answer| (answer.load, answer.frozen_at));
@@ -48,7 +49,7 @@ impl Election {
         }
     }
 
-    /// What this node can say about the vacant leadership without a probe. `Err` names the node to probe.
+    /// Returns the verdict on the vacant leadership if no probe is needed. Otherwise, `Err` holds the node to probe.
     fn finding_at_hand(&self, vacancy: Option<Leadership>, caller: NodeId) -> Result<Finding, NodeId> {
         let Some(vacancy) = vacancy else { return Ok(Finding::Unknown) };
         let is_superseded =
@@ -56,8 +57,9 @@ impl Election {
         if is_superseded && self.keeps(super::Rule::ThisLeadership) {
             Ok(Finding::Unknown)
         } else if vacancy.node == caller {
-            // A coordinator that calls a round about its own leadership cannot lead: its process was restarted, or a hand-over failed. So
-            // all others find it gone. It finds itself Raft-silent while its Raft still leads, because then it cannot campaign.
+            // A coordinator only starts a round for its own leadership if it cannot lead: it restarted, or a leadership
+            // transfer failed. All other nodes therefore report `Gone`. The coordinator reports `RaftSilent` while it
+            // is still the Raft leader, because it cannot campaign in that state.
             let still_leads = caller == self.me() && self.leads_in(vacancy.term);
             Ok(if still_leads { Finding::RaftSilent } else { Finding::Gone })
         } else if vacancy.node == self.me() {
@@ -88,22 +90,21 @@ impl Election {
     fn found(&mut self, now: Moment, round: RoundId, finding: Finding, effects: &mut Vec<Effect>) {
         let Some(answer) = self.answers.get_mut(&round.caller) else { return };
         answer.finding = Some(finding);
-        // Where the log ends is read only now, because entries that the coordinator sent before it died may have arrived since the
-        // question.
+        // Read the last log position as late as possible: entries that the coordinator sent before it failed may have
+        // arrived since the query.
         let (member, last_log) = (self.settings.me, self.raft.last_log);
         let standing = Standing { member, load: answer.load, last_log, state: answer.state, finding };
         let (latest, voters) = (self.latest, self.raft.voters.clone());
         self.post(now, round.caller, ElectionMessage::LoadResponse { round, standing, latest, voters }, effects);
     }
 
-    /// Drops what this node found about the leadership of `node`, because it hears that node again. A late nomination must not rest on such
-    /// a finding.
+    /// Discards the verdicts on `node` once it is reachable again, so that a late nomination cannot rely on them.
     pub(super) fn take_back_findings(&mut self, node: NodeId) {
         let is_about = |answer: &&mut Answer| answer.vacancy.is_some_and(|vacancy| vacancy.node == node);
         self.answers.values_mut().filter(is_about).for_each(|answer| answer.finding = None);
     }
 
-    /// This node's answer to that round, if it was asked about that vacancy.
+    /// Returns this node's response to `round`, if that round was for `vacancy`.
     pub(super) fn own_answer(&self, round: RoundId, vacancy: Option<Leadership>) -> Option<&Answer> {
         self.answers.get(&round.caller).filter(|answer| answer.round == round && answer.vacancy == vacancy)
     }

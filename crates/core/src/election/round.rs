@@ -1,5 +1,5 @@
-//! A round, as its caller runs it: it asks all nodes, ranks their standings, and nominates the first. If that nominee does not win, the
-//! next one is nominated.
+//! Initiator side of an election round: queries all nodes, ranks their standings and nominates the best candidate,
+//! falling back to the next one if the nominee does not win.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use image_cloud_base::time::Moment;
 use super::ranking::{self, Evidence};
 use super::{Effect, Election, FirstStart, Rule, Settings, Strategy};
 
-/// The round that this node called.
+/// A round that this node initiated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Round {
     pub id: RoundId,
@@ -30,31 +30,31 @@ pub(super) enum Stage {
     Nominated(ClosedRound),
 }
 
-/// A round whose questions are over. Only its nominee may still change.
+/// State of a round after its query phase. Only the nominee can still change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ClosedRound {
     pub ranked: Vec<Standing>,
     pub nominee: NodeId,
-    /// The candidates that come next if the nominee does not win.
+    /// Remaining candidates, in case the nominee does not win.
     next: Vec<NodeId>,
-    /// When the next candidate is nominated.
+    /// When to fall back to the next candidate.
     deadline: Moment,
-    /// How long the voters may refuse to vote at first. It is added to the deadline once, when the nominee agrees.
+    /// Time during which voters may still reject votes. Added to the deadline once, when the nominee accepts.
     lease: Duration,
 }
 
-/// What this node remembers from round to round: the last round's number, and when the next round may be called.
+/// State carried across rounds: the last round number and the backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Calls {
     last_number: u64,
     not_before: Moment,
     quick_retries_left: u32,
-    /// The last report of the nodes that the first start waits for, and when it was made.
+    /// Time and contents of the last report of nodes that bootstrap is waiting for.
     pub last_waiting: Option<(Moment, Vec<NodeId>)>,
 }
 
 impl Calls {
-    /// Each start of a process takes other numbers for its rounds, so that a late answer to an earlier start fits no round.
+    /// Derives the initial round number from `seed`, so that late responses to a previous process match no round.
     pub fn numbered_from(seed: u64, settings: &Settings) -> Self {
         let last_number = (seed & 0xffff_ffff) << 20;
         Calls {
@@ -67,7 +67,7 @@ impl Calls {
 }
 
 impl Election {
-    /// Calls a round if the cluster needs a coordinator, unless this node is busy with an election already.
+    /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
     pub(super) fn call_if_vacant(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let is_busy = self.round.is_some() || self.candidacy.is_some() || self.hand_over.is_some();
         let is_leaving = self.state == NodeState::Stopping;
@@ -97,7 +97,8 @@ impl Election {
             .and_then(|latest| self.suspected.get(&latest.node));
         match suspicion {
             Some(suspicion) => Some(suspicion.cause),
-            // A node that has just started or voted waits for the back-off, because it may hear of a coordinator in a moment.
+            // A node that just started or voted waits for one backoff period, since it may learn of a coordinator
+            // shortly.
             None => self.dead_man.has_lasted(now, self.settings.back_off).then_some(Cause::NoCoordinator),
         }
     }
@@ -130,7 +131,7 @@ impl Election {
         if let Some(latest) = latest {
             self.learn(latest);
         }
-        // The answer may have ended the round: by a later leadership, or by a membership without this node.
+        // The response may have canceled the round, by reporting a later leadership or a membership without this node.
         if let Some(round) = &mut self.round {
             round.answers.entry(from.node).or_insert(standing);
         }
@@ -138,8 +139,8 @@ impl Election {
 
     pub(super) fn continue_round(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let Some(round) = &self.round else { return };
-        // Two kinds of round go on although a coordinator is known. In the first, a coordinator whose hand-over failed has itself replaced.
-        // In the second, an empty node must still learn whether it is a member.
+        // Two kinds of round continue even if a coordinator is known: a coordinator replacing itself after a failed
+        // transfer, and an empty node checking whether it is a member.
         let needs_answers_anyway = matches!(round.cause, Cause::HandOver | Cause::FirstStart);
         let is_needless = self.coordinator().is_some() && !needs_answers_anyway;
         if is_needless || (round.cause == Cause::FirstStart && !self.is_before_first_start()) {
@@ -159,8 +160,8 @@ impl Election {
         }
     }
 
-    /// Whether all nodes that the round waits for have answered. It does not wait for a node that is taken for lost. For a node that was
-    /// never heard it waits only for the suspicion time. A first start waits for all nodes.
+    /// Whether all expected responses have arrived. The round skips suspected nodes, and waits only one suspicion
+    /// timeout for nodes that have never sent a heartbeat. A bootstrap round waits for all nodes.
     fn is_answered(&self, now: Moment, round: &Round) -> bool {
         let is_unheard =
             |node| !self.peer_reports.contains_key(node) && now.since(round.opened) >= self.settings.suspicion;
@@ -170,13 +171,13 @@ impl Election {
         })
     }
 
-    /// Whether that node was taken for lost after the round began.
+    /// Whether `node` became suspected after the round started.
     fn is_lost_since(&self, round: &Round, node: NodeId) -> bool {
         self.suspected.get(&node).is_some_and(|suspicion| suspicion.since > round.opened)
     }
 
-    /// Asks a node that appears during the round of a first start. This is repeated with each of its heartbeats until it has answered,
-    /// because the first start waits for all nodes.
+    /// Queries a node that comes up during a bootstrap round. Repeated on each of its heartbeats until it responds,
+    /// because bootstrap waits for all nodes.
     pub(super) fn ask_newcomer(&mut self, now: Moment, node: NodeId, effects: &mut Vec<Effect>) {
         let waits = |round: &&Round| {
             round.cause == Cause::FirstStart && round.stage == Stage::Asking && !round.answers.contains_key(&node)
@@ -187,7 +188,7 @@ impl Election {
         }
     }
 
-    /// Ends the questions of the round, and nominates a node if a majority has answered.
+    /// Ends the query phase and nominates a node if a quorum has responded.
     fn close(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let Some(round) = &self.round else { return };
         let (vacancy, cause) = (round.vacancy, round.cause);
@@ -215,9 +216,9 @@ impl Election {
         self.nominate_first_of(now, ranked, candidates, effects);
     }
 
-    /// E0: initialises the cluster if all nodes have answered with an empty log and this node is the first in rank. With `--bootstrap` a
-    /// majority is enough, and the rank does not matter. Every empty node decides for itself. Two nodes that initialise with the same
-    /// members do no harm.
+    /// E0: initializes the cluster if all nodes reported an empty log and this node ranks first. With `--bootstrap`, a
+    /// majority is sufficient and rank is ignored. Each empty node decides independently; concurrent initialization
+    /// with the same members is harmless.
     fn close_first_start(&mut self, now: Moment, standings: Vec<Standing>, effects: &mut Vec<Effect>) {
         let is_empty = |standing: &Standing| standing.last_log.length == 0;
         let missing: Vec<NodeId> = self
@@ -251,7 +252,7 @@ impl Election {
         }
     }
 
-    /// Nominates the first candidate, if the evidence allows it to campaign. The others are kept, in case it does not win.
+    /// Nominates the first candidate if the verdicts permit a campaign. The remaining candidates become fallbacks.
     fn nominate_first_of(
         &mut self,
         now: Moment,
@@ -282,7 +283,8 @@ impl Election {
         self.post(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
     }
 
-    /// The nominee has accepted. Its time to win begins only when voters may vote for it, so the deadline moves by the lease.
+    /// Handles the nominee's `Ok`. Extends the deadline by the lease, because the nominee cannot win before the lease
+    /// expires.
     pub(super) fn agreed(&mut self, from: MemberId, id: RoundId) {
         if let Some(Round { id: own, stage: Stage::Nominated(nominated), .. }) = &mut self.round
             && *own == id
@@ -292,15 +294,15 @@ impl Election {
         }
     }
 
-    /// Nominates the next candidate, because the nominee has not won.
+    /// Falls back to the next candidate after the nominee failed to win.
     fn nominate_next(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let Some(Round { stage: Stage::Nominated(nominated), .. }) = &self.round else { return };
         let (ranked, next) = (nominated.ranked.clone(), nominated.next.clone());
         self.nominate_first_of(now, ranked, next, effects);
     }
 
-    /// Ends a round in which the other nodes still found the coordinator alive. The first few times the next round follows quickly, because
-    /// they may learn of its death a few milliseconds later.
+    /// Ends a round in which the peers still reported the coordinator as alive. The first few retries are fast, because
+    /// the peers may detect the failure a few milliseconds later.
     fn retry_soon(&mut self, now: Moment) {
         if self.calls.quick_retries_left == 0 {
             return self.give_up_round(now);
@@ -315,18 +317,19 @@ impl Election {
         self.back_off(now);
     }
 
-    /// Lets this node call no round until the back-off is over. The back-off has jitter, so that two callers do not collide for ever.
+    /// Delays the next round by a jittered backoff, so that two initiators do not keep colliding.
     pub(super) fn back_off(&mut self, now: Moment) {
         self.calls.not_before = now + self.settings.back_off + self.jitter.below(self.settings.jitter);
     }
 
-    /// Allows all quick retries again, because a suspected node is heard again. If it is lost once more, that is a new loss.
+    /// Resets the quick retry budget when a suspected node is reachable again. A later suspicion counts as a new
+    /// failure.
     pub(super) fn renew_quick_retries(&mut self) {
         self.calls.quick_retries_left = self.settings.quick_retries;
     }
 
-    /// Ends the back-off and allows all quick retries again, because a later leadership has begun. Its loss must not wait for earlier
-    /// attempts.
+    /// Resets the backoff and the quick retry budget when a new leadership starts, so that earlier attempts do not
+    /// delay the next failover.
     pub(super) fn forget_calls(&mut self) {
         self.calls.not_before = Moment::default();
         self.calls.quick_retries_left = self.settings.quick_retries;

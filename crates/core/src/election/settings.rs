@@ -1,65 +1,67 @@
-//! The settings of the election, and the rules that tests break on purpose.
+//! Election settings, and the rules that mutation tests can disable.
 
 use std::time::Duration;
 
 use image_cloud_base::id::{Load, MemberId, NodeId};
 
-/// The settings of the election. The numbers in brackets are the defaults.
+/// Election settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Settings {
-    /// This node, in this incarnation.
+    /// This node's ID and current incarnation.
     pub me: MemberId,
-    /// Every configured node, this one included.
+    /// All configured nodes, including this one.
     pub nodes: Vec<NodeId>,
     /// `bully` (default) or `raft`.
     pub strategy: Strategy,
-    /// Which nodes the first start waits for.
+    /// The nodes required to bootstrap the cluster.
     pub first_start: FirstStart,
-    /// Silence after which the failure detector suspects a node (150 ms).
+    /// Heartbeat timeout after which the failure detector suspects a node (150 ms).
     pub suspicion: Duration,
-    /// How long a caller waits for the answers of a round (600 ms). It must be longer than a round trip. The caller does not wait for
-    /// suspected nodes.
+    /// Timeout for collecting the responses of a round (600 ms). Must exceed the round-trip time. The initiator does
+    /// not wait for suspected nodes.
     pub round_timeout: Duration,
-    /// How long a nominee may take to win, once voters may vote for it (1 s). After that the next in rank is nominated.
+    /// Time allowed for a nominee to win once voters can vote for it (1 s). On timeout, the next-ranked node is
+    /// nominated.
     pub nominee_timeout: Duration,
-    /// How long a voter refuses to elect a new leader after it last heard the current one (1.2 s). If a majority finds the leader gone,
-    /// voters need not wait for the lease.
+    /// Leader lease: voters reject other candidates for this long after their last contact with the leader (1.2 s).
+    /// Bypassed if a quorum reports the leader as gone.
     pub lease: Duration,
-    /// Least time between two campaigns of this node in one vacancy, and between two rounds that came to nothing (20 ms).
+    /// Minimum delay between this node's campaigns for one vacancy, and between unsuccessful rounds (20 ms).
     pub back_off: Duration,
-    /// The most that is added to each back-off, at random (40 ms).
+    /// Maximum random jitter added to each backoff (40 ms).
     pub jitter: Duration,
-    /// How soon a round is repeated if the other nodes still found the coordinator alive (3 ms). They may learn of its death a few
-    /// milliseconds later.
+    /// Retry delay for a round in which the peers still reported the coordinator as alive (3 ms). They may detect the
+    /// failure a few milliseconds later.
     pub quick_retry: Duration,
-    /// How many times a round is repeated after `quick_retry`. After that the back-off applies (6).
+    /// Number of retries that use `quick_retry` before the normal backoff applies (6).
     pub quick_retries: u32,
-    /// With no confirmed leader for this long, Raft's native elections are switched on (3 s).
+    /// Time without a confirmed leader after which Raft's native elections are enabled (3 s).
     pub dead_man: Duration,
-    /// How long a winner waits for the log of the least-loaded node before it keeps the lead (2 s).
+    /// How long the winner waits for the least-loaded node to catch up before keeping leadership (2 s).
     pub catch_up: Duration,
-    /// How long a hand-over may take before the coordinator calls a round to have itself replaced (800 ms).
+    /// Leadership transfer timeout, after which the coordinator starts a round to replace itself (800 ms).
     pub hand_over: Duration,
-    /// The nodes that should lead, the most wanted first. Nodes that are not named come after them. Empty: load decides.
+    /// Preferred coordinators, best first. Unlisted nodes rank last. If empty, load decides.
     pub prefer: Vec<NodeId>,
-    /// E4: by how much the coordinator must be more loaded than another node (1.00 job per worker). Placement keeps nodes closer
-    /// together than that.
+    /// E4: minimum load gap between the coordinator and a transfer target (1.00 job per worker). Placement keeps loads
+    /// closer than that.
     pub hand_over_margin: Load,
-    /// E4: the part of the coordinator's load that comes from leading, and would move along with the lead (0.25).
+    /// E4: leadership overhead, i.e. the part of the coordinator's load that would move to the new leader (0.25).
     pub hand_over_cost: Load,
-    /// E4: for how long without a break the other node must have been the better one (30 s).
+    /// E4: how long the target must have been continuously better (30 s).
     pub hand_over_hold: Duration,
-    /// E4: how long a coordinator keeps the lead, even if another node is better, after an election or an attempt to hand over (60 s).
+    /// E4: cooldown after an election or transfer attempt, during which leadership does not move to a better node (60
+    /// s).
     pub hand_over_cool_down: Duration,
-    /// A coordinator whose disk has not finished a sync for this long gives up its lead (500 ms).
+    /// A coordinator steps down if its disk completes no fsync for this long (500 ms).
     pub disk_stall: Duration,
-    /// A rule that is broken on purpose, because `tests/model/election_model/` and `load_swings` must notice it. `None` everywhere else.
+    /// Rules disabled for mutation testing in `tests/model/election_model/` and `load_swings`. Empty everywhere else.
     #[doc(hidden)]
     pub broken: Vec<Rule>,
 }
 
 impl Settings {
-    /// The defaults, those of `config/cluster.toml`, for node `me` among `nodes`.
+    /// Returns the default settings, matching `config/cluster.toml`, for node `me` among `nodes`.
     pub fn new(me: MemberId, nodes: Vec<NodeId>) -> Self {
         Settings {
             me,
@@ -88,51 +90,52 @@ impl Settings {
     }
 }
 
-/// How a coordinator is elected.
+/// Coordinator election strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Strategy {
     /// The least-loaded node is nominated and Raft confirms it.
     #[default]
     Bully,
-    /// Raft's own randomised timeouts: the same code with the dead-man switch always on.
+    /// Raft's native randomized timeouts, implemented by keeping the dead-man switch on.
     Raft,
 }
 
-/// Which nodes the first start of a cluster waits for.
+/// The nodes required to bootstrap a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum FirstStart {
-    /// Every configured node.
+    /// All configured nodes.
     #[default]
     Everybody,
-    /// Any majority (`--bootstrap`, given to one node only). The other nodes are added later.
+    /// Any majority (`--bootstrap`, passed to one node only). The remaining nodes are added later.
     Majority,
-    /// None: this node begins no cluster, but waits until an existing one takes it in (`--join`).
+    /// Never bootstrap; wait to be added to an existing cluster (`--join`).
     Never,
 }
 
-/// The rules that tests break on purpose, one at a time. The model checker or the simulation of loads must notice each broken rule.
+/// Rules that mutation tests disable one at a time. The model checker or the load simulation must detect each
+/// violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
     /// E2: a coordinator is announced only when Raft has confirmed it.
     AnnounceConfirmed,
-    /// E2: messages and reports that are older than the latest known term change nothing.
+    /// E2: messages and reports older than the latest known term are ignored.
     CompareTerms,
     /// E1: a node whose log is behind that of a majority is not nominated.
     CheckLogs,
     /// E1: loads are frozen for a vacancy.
     FreezeLoads,
-    /// E2: two campaigns of one node in one vacancy are a back-off apart.
+    /// E2: a node backs off between campaigns for the same vacancy.
     BackOff,
-    /// E3: a death counts only when a majority found it.
+    /// E3: an agreed death requires a quorum of verdicts.
     AgreeOnDeath,
-    /// E3: an agreement about a leadership older than the latest term counts for nothing.
+    /// E3: an agreed death is ignored if its leadership predates the latest term.
     ThisLeadership,
-    /// E4: the lead moves only to a node that is less loaded by at least the margin.
+    /// E4: leadership moves only to a node that is less loaded by at least the margin.
     Margin,
-    /// E4: the lead moves only to a node that has been less loaded for the hold time.
+    /// E4: leadership moves only to a node that has been less loaded for the hold time.
     Hold,
-    /// E4: the lead moves to a better node only after the cool-down.
+    /// E4: leadership moves to a better node only after the cooldown.
     CoolDown,
-    /// E4: a node is handed the lead only when it has caught up.
+    /// E4: leadership moves only to a node that has caught up.
     HandOverToCaughtUp,
 }

@@ -1,11 +1,11 @@
-//! The failure detector. It judges which nodes are alive by what this node sees itself: heartbeats, closed connections, refused ports and
-//! Raft's appends.
+//! The failure detector. Tracks peer liveness from local observations: heartbeats, closed connections, refused
+//! connections and Raft appends.
 //!
-//! Three measured effects would mislead a simpler detector:
+//! It handles three effects, observed in measurements, that would mislead a simpler detector:
 //!
-//! - A killed process closes its connections before its port, so one probe is not enough.
-//! - After a pause of this process all other nodes seem silent, so a late tick suspects nobody.
-//! - A node whose Raft hangs goes on sending heartbeats, so Raft's appends are watched, too.
+//! - A killed process closes its connections before its listening port, so one probe is not enough.
+//! - After a local process pause, all peers appear unresponsive, so a late tick raises no suspicions.
+//! - A node whose Raft is hung keeps sending heartbeats, so Raft appends are monitored too.
 
 mod peer;
 #[cfg(test)]
@@ -20,30 +20,31 @@ use image_cloud_base::time::Moment;
 
 use peer::{Peer, Probing};
 
-/// The settings of the failure detector. The numbers in brackets are the defaults.
+/// Failure detector settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Settings {
-    /// The other nodes, as configured. [`Input::Peers`] replaces them once there is a membership.
+    /// The configured peers. [`Input::Peers`] replaces them once there is a membership.
     pub peers: Vec<NodeId>,
-    /// A node is suspected if on two ticks in a row it has been silent for longer than this (150 ms).
+    /// Heartbeat timeout (150 ms). A node is suspected once it is exceeded on two consecutive ticks.
     pub suspicion: Duration,
-    /// How often a tick is due (5 ms).
+    /// Tick interval (5 ms).
     pub tick: Duration,
-    /// How long Raft's leader may append nothing before it is suspected (the lease of a leader, 1.2 s).
+    /// The Raft leader is suspected after this long without an append (the leader lease, 1.2 s).
     pub lease: Duration,
-    /// How many times a node's port is probed after its connection closed (4).
+    /// Number of probes of a node's port after its connection closes (4).
     pub probes: u32,
-    /// The pause between these probes (2 ms).
+    /// Delay between probes (2 ms).
     pub probe_gap: Duration,
-    /// How long one attempt to connect may take (10 ms). It must be less than `patience`, so that a silent node is found gone in time.
+    /// Connect timeout for one probe (10 ms). Must be less than `patience`, so that an unresponsive node is reported as
+    /// gone in time.
     pub probe_limit: Duration,
-    /// How long a round of the election may wait for a finding (15 ms). A node that was not found gone by then counts as alive.
+    /// Verdict timeout for an election round (15 ms). A node not shown to be gone by then is reported as alive.
     pub patience: Duration,
 }
 
 impl Settings {
-    /// The defaults, those of `config/cluster.toml`. With 24 busy threads on two cores, the longest gap between two heartbeats was 51 ms.
-    /// So 150 ms of silence do not come from an overloaded machine.
+    /// Returns the default settings, matching `config/cluster.toml`. With 24 busy threads on two cores, the longest
+    /// measured heartbeat gap was 51 ms, so overload alone does not trigger the 150 ms timeout.
     pub fn new(peers: Vec<NodeId>) -> Self {
         Settings {
             peers,
@@ -58,86 +59,80 @@ impl Settings {
     }
 }
 
-/// Everything that can happen to the failure detector.
+/// An input to the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
-    /// Time passes.
+    /// Timer tick.
     Tick,
-    /// A heartbeat of that node has arrived.
+    /// A heartbeat arrived.
     Heard {
-        /// The node that sent it.
+        /// The sender.
         node: NodeId,
     },
-    /// The connection on which that node's heartbeats came was closed.
-    Closed {
-        /// The node that sent them.
-        node: NodeId,
-    },
-    /// The answer to [`Effect::Probe`].
+    /// A peer's heartbeat connection was closed.
+    Closed { node: NodeId },
+    /// The result of an [`Effect::Probe`].
     Probed { node: NodeId, outcome: ProbeOutcome },
-    /// This node heard nobody until now, because a failure was simulated. So the silence before this moment says nothing about the others.
+    /// A simulated failure of this node ended. Heartbeats missed during it are not evidence against the peers.
     Resumed,
-    /// The election asks, for a round, whether that node is gone.
+    /// An election round requests a verdict on whether `node` is gone.
     Asked {
-        /// For this round.
+        /// The requesting round.
         round: RoundId,
         node: NodeId,
     },
-    /// These are the other nodes from now on: the membership has changed.
+    /// The membership changed; replaces the set of peers.
     Peers(BTreeSet<NodeId>),
-    /// Raft follows that leader from now on, or none.
+    /// The local Raft's leader changed.
     Follows {
         /// The leader, if there is one.
         leader: Option<NodeId>,
     },
-    /// The leader that Raft follows has sent an append. Raft's own heartbeats are appends, too.
+    /// An append arrived from the current Raft leader. Raft heartbeats count as appends.
     Appended,
 }
 
 /// The outcome of an attempt to connect to a node's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProbeOutcome {
-    /// The port accepts connections. That of a hung or Failed node does, too.
+    /// The port accepted the connection. Hung and Failed nodes also do.
     Connected,
-    /// Nothing listens there.
+    /// Nothing is listening on the port.
     Refused,
-    /// The port neither accepted nor refused in time.
+    /// The connection attempt timed out.
     NoAnswer,
 }
 
-/// Everything that the failure detector may want done.
+/// A side effect requested by the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// Try to connect to that node's port after this pause, and report [`Input::Probed`].
+    /// Try to connect to the node's port and report the result as [`Input::Probed`].
     Probe {
         node: NodeId,
-        /// The pause before the attempt.
+        /// Delay before the attempt.
         after: Duration,
-        /// How long the attempt may take.
+        /// Connect timeout.
         limit: Duration,
     },
-    /// That node is taken for lost.
+    /// The node is now suspected.
     Suspected {
         node: NodeId,
-        /// How its loss showed.
+        /// How the failure was detected.
         cause: Cause,
     },
-    /// That node is heard again.
-    Trusted {
-        /// The node that is heard.
-        node: NodeId,
-    },
-    /// The answer to [`Input::Asked`].
+    /// The node is no longer suspected.
+    Trusted { node: NodeId },
+    /// The verdict requested by [`Input::Asked`].
     Found {
-        /// For this round.
+        /// The requesting round.
         round: RoundId,
         node: NodeId,
-        /// What this node sees.
+        /// The local verdict.
         finding: Finding,
     },
 }
 
-/// The failure detector of one node.
+/// One node's failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Liveness {
     settings: Settings,
@@ -145,11 +140,11 @@ pub struct Liveness {
     raft: Option<Followed>,
     started: Option<Moment>,
     last_tick: Option<Moment>,
-    /// Whether this process stood still before the last tick.
+    /// Whether the process was paused before the last tick.
     last_tick_was_late: bool,
 }
 
-/// The leader that this node's Raft follows.
+/// Append tracking for the current Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Followed {
     leader: NodeId,
@@ -157,17 +152,17 @@ struct Followed {
     overdue_ticks: u8,
 }
 
-/// How many ticks in a row must find a node silent.
+/// Number of consecutive overdue ticks before a node is suspected.
 const OVERDUE_TICKS: u8 = 2;
 
 impl Liveness {
-    /// A failure detector that has heard nobody yet. A peer that was never heard is not lost.
+    /// Creates a failure detector with no heartbeats recorded. A peer is not suspected before its first heartbeat.
     pub fn new(settings: Settings) -> Self {
         let peers = settings.peers.iter().map(|node| (*node, Peer::default())).collect();
         Liveness { settings, peers, raft: None, started: None, last_tick: None, last_tick_was_late: false }
     }
 
-    /// Takes one input at `now` and returns what is to be done, in order. Nodes that are no peers are ignored.
+    /// Processes one input at `now` and returns the effects to execute, in order. Inputs about non-peers are ignored.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.started.get_or_insert(now);
@@ -185,18 +180,18 @@ impl Liveness {
         effects
     }
 
-    /// Nodes that are taken for lost now.
+    /// Returns the currently suspected nodes.
     #[cfg(test)]
     pub fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.peers.iter().filter(|(_, peer)| peer.suspicion.is_some()).map(|(node, _)| *node)
     }
 
-    /// When that node was heard last.
+    /// Returns when the node's last heartbeat arrived.
     pub fn last_heard(&self, node: NodeId) -> Option<Moment> {
         self.peers.get(&node)?.heard
     }
 
-    /// Replaces the peers, and keeps what is known of those that stay.
+    /// Replaces the peer set, preserving the state of the remaining peers.
     fn replace_peers(&mut self, peers: BTreeSet<NodeId>) {
         self.peers.retain(|node, _| peers.contains(node));
         for node in peers {
@@ -213,7 +208,7 @@ impl Liveness {
         }
     }
 
-    /// Treats every node that was ever heard as heard at this moment, Raft's leader included.
+    /// Restarts the timers of all previously seen nodes, including the Raft leader's append timer.
     fn resumed(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let known: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| peer.heard.is_some()).map(|(node, _)| *node).collect();
@@ -253,7 +248,7 @@ impl Liveness {
                 peer.conclude(node, Finding::Gone, effects);
             }
             ProbeOutcome::NoAnswer if is_silent => peer.conclude(node, Finding::Gone, effects),
-            // A killed process closes its connections before its port, so the next probe may be refused.
+            // A killed process closes its connections before its listening port, so the next probe may be refused.
             ProbeOutcome::Connected | ProbeOutcome::Refused if may_retry => {
                 peer.begin_probe();
                 effects.push(self.probe(node, self.settings.probe_gap));
@@ -292,10 +287,11 @@ impl Liveness {
         self.raft_is_heard(effects);
     }
 
-    /// Ends a suspicion that rests on missing appends of Raft's leader.
+    /// Clears a suspicion that was based on missing appends from the Raft leader.
     fn raft_is_heard(&mut self, effects: &mut Vec<Effect>) {
         let Some(node) = self.raft.map(|raft| raft.leader) else { return };
-        // A leader that has never sent a heartbeat can only be suspected for missing appends, whatever cause was reported.
+        // A leader that has never sent a heartbeat can only be suspected for missing appends, regardless of the
+        // reported cause.
         let silent = |peer: &&mut Peer| {
             peer.suspicion == Some(Cause::RaftSilence) || (peer.suspicion.is_some() && peer.heard.is_none())
         };
@@ -316,7 +312,7 @@ impl Liveness {
             self.conclude_alive(now, node, effects);
         }
         if was_paused {
-            // The silence may come from the pause, so the nodes get until the next ticks to be heard.
+            // The pause may explain the missing heartbeats, so give the peers until the next ticks.
             self.peers.values_mut().for_each(|peer| peer.overdue_ticks = 0);
             self.raft.iter_mut().for_each(|raft| raft.overdue_ticks = 0);
             return;
@@ -335,7 +331,8 @@ impl Liveness {
             let is_late = now.since(raft.last_append) > self.settings.lease;
             raft.overdue_ticks = if is_late { raft.overdue_ticks.saturating_add(1) } else { 0 };
             if raft.overdue_ticks >= OVERDUE_TICKS && peer.suspicion.is_none() {
-                // A leader that this node knows only from its log has sent neither appends nor heartbeats. That is plain silence.
+                // A leader known only from the log has sent neither appends nor heartbeats, so report it as entirely
+                // unresponsive.
                 let cause = if peer.heard.is_some() { Cause::RaftSilence } else { Cause::Silence };
                 peer.suspicion = Some(cause);
                 effects.push(Effect::Suspected { node: raft.leader, cause });
@@ -343,22 +340,23 @@ impl Liveness {
         }
     }
 
-    /// Whether so much time has passed since the last tick that this process must have stood still.
+    /// Whether the gap since the last tick is long enough to imply a process pause.
     fn is_late(&self, now: Moment) -> bool {
         self.last_tick.is_some_and(|last| now.since(last) > self.settings.tick + self.settings.suspicion / 3)
     }
 
-    /// Whether this process has just stood still. Then it may not have read yet what was sent to it meanwhile.
+    /// Whether the process was just paused, in which case incoming messages may still be unread.
     fn was_paused(&self, now: Moment) -> bool {
         self.last_tick_was_late || self.is_late(now)
     }
 
-    /// Whether no heartbeat of that node came for the suspicion time. If it was never heard, the time counts from the start of this node.
+    /// Whether the node's heartbeat timeout has elapsed. For a node that has never sent a heartbeat, it is measured
+    /// from local startup.
     fn is_silent(&self, now: Moment, node: NodeId) -> bool {
         self.last_heard(node).or(self.started).is_some_and(|since| now.since(since) > self.settings.suspicion)
     }
 
-    /// Reports that the node was not found gone: it is alive, or only its Raft is silent.
+    /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.
     fn conclude_alive(&mut self, now: Moment, node: NodeId, effects: &mut Vec<Effect>) {
         let raft_is_silent =
             self.raft.is_some_and(|raft| raft.leader == node && now.since(raft.last_append) > self.settings.lease);

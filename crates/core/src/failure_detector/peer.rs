@@ -1,4 +1,4 @@
-//! What the failure detector knows of one peer.
+//! Per-peer state of the failure detector.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,18 +9,17 @@ use image_cloud_base::time::Moment;
 
 use super::{Effect, OVERDUE_TICKS};
 
-/// The state of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Peer {
-    /// When the peer's last heartbeat came; `None` before the first.
+    /// When the last heartbeat arrived, or `None` before the first.
     pub heard: Option<Moment>,
-    /// On how many ticks in a row the peer had been silent for too long.
+    /// Number of consecutive ticks on which the heartbeat was overdue.
     pub overdue_ticks: u8,
-    /// How the peer's loss showed, while it is taken for lost.
+    /// The cause of the current suspicion, if any.
     pub suspicion: Option<Cause>,
     pub probing: Option<Probing>,
     connection: Connection,
-    /// The rounds that wait for a finding about the peer, and since when. Only the last round of each caller is kept.
+    /// Rounds waiting for a verdict on this peer, with their request times. Only each initiator's latest round is kept.
     asked: BTreeMap<NodeId, (RoundId, Moment)>,
 }
 
@@ -31,12 +30,12 @@ enum Connection {
     Closed,
 }
 
-/// A series of probes under way.
+/// An in-progress series of probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Probing {
-    /// How many probes are left, the present one included.
+    /// Remaining probes, including the current one.
     pub tries_left: u32,
-    /// What was heard of the peer since the present probe began.
+    /// Activity from the peer since the current probe started.
     heard_since: HeardSince,
 }
 
@@ -47,7 +46,6 @@ enum HeardSince {
 }
 
 impl Peer {
-    /// Notes a heartbeat of the peer.
     pub fn hear(&mut self, now: Moment) {
         self.heard = Some(now);
         self.connection = Connection::Open;
@@ -56,43 +54,44 @@ impl Peer {
         }
     }
 
-    /// The connection to the peer closed. That begins a new series of probes, even if one is under way.
+    /// Records that the connection closed and starts a new probe series, replacing any in progress.
     pub fn close(&mut self, tries: u32) {
         self.connection = Connection::Closed;
         self.probing = Some(Probing { tries_left: tries, heard_since: HeardSince::Nothing });
     }
 
-    /// Notes that a round waits for a finding. Returns whether a probe must be sent.
+    /// Registers a round as waiting for a verdict. Returns whether a probe must be sent.
     pub fn ask(&mut self, now: Moment, round: RoundId, tries: u32) -> bool {
         self.asked.insert(round.caller, (round, now));
         let is_under_way = self.probing.is_some();
         if !is_under_way {
-            // While the connection is open, one probe is enough. If the peer dies at this moment, its connection closes, which begins a new
-            // series.
+            // One probe is enough while the connection is open. If the peer dies now, the connection closes, which
+            // starts a new series.
             let tries_left = if self.connection == Connection::Closed { tries } else { 1 };
             self.probing = Some(Probing { tries_left, heard_since: HeardSince::Nothing });
         }
         !is_under_way
     }
 
-    /// Whether some round has waited for a finding for at least `patience`.
+    /// Whether any round has waited at least `patience` for a verdict.
     pub fn is_awaited(&self, now: Moment, patience: Duration) -> bool {
         self.asked.values().any(|(_, since)| now.since(*since) >= patience)
     }
 
-    /// Begins the next probe of the series.
+    /// Starts the next probe in the series.
     pub fn begin_probe(&mut self) {
         if let Some(probing) = &mut self.probing {
             probing.heard_since = HeardSince::Nothing;
         }
     }
 
-    /// Whether a heartbeat came after the present probe began. It outweighs a refusal, because the node may just have come back.
+    /// Whether a heartbeat arrived after the current probe started. It overrides a refused connection, because the node
+    /// may have just restarted.
     pub fn was_heard_since_the_probe(&self) -> bool {
         self.probing.is_some_and(|probing| probing.heard_since == HeardSince::Heartbeat)
     }
 
-    /// Ends the series of probes, and answers all rounds that wait for the finding.
+    /// Ends the probe series and reports the verdict to all waiting rounds.
     pub fn conclude(&mut self, node: NodeId, finding: Finding, effects: &mut Vec<Effect>) {
         self.probing = None;
         for (round, _) in std::mem::take(&mut self.asked).into_values() {
@@ -100,7 +99,7 @@ impl Peer {
         }
     }
 
-    /// Counts a tick. Returns whether the peer has been silent on enough ticks in a row.
+    /// Records a tick. Returns whether the heartbeat has been overdue for enough consecutive ticks.
     pub fn count_tick(&mut self, now: Moment, suspicion: Duration) -> bool {
         let is_silent = self.heard.is_some_and(|heard| now.since(heard) > suspicion);
         self.overdue_ticks = if is_silent { self.overdue_ticks.saturating_add(1).min(OVERDUE_TICKS) } else { 0 };

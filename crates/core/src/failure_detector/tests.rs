@@ -1,4 +1,4 @@
-//! Exact effect lists of the failure detector.
+//! Failure detector tests that assert on exact effects.
 
 use super::*;
 
@@ -16,14 +16,14 @@ fn round(number: u64) -> RoundId {
     RoundId { caller: NodeId(3), number }
 }
 
-/// The failure detector of node 2, which has heard node 1 at 0 ms, and node 3 never.
+/// Returns node 2's failure detector, with a heartbeat from node 1 at 0 ms and none from node 3.
 fn hearing_one() -> Liveness {
     let mut liveness = Liveness::new(settings(vec![ONE, NodeId(3)]));
     assert_eq!(liveness.step(ms(0), Input::Heard { node: ONE }), []);
     liveness
 }
 
-/// Ticks every 5 ms, after `from` and up to `until`. Returns the effects with their times.
+/// Ticks every 5 ms after `from`, up to and including `until`. Returns the effects with their times.
 fn ticks(liveness: &mut Liveness, from: u64, until: u64) -> Vec<(u64, Effect)> {
     let mut happened = Vec::new();
     for now in (from + 5..=until).step_by(5) {
@@ -48,7 +48,8 @@ fn found(number: u64, finding: Finding) -> Effect {
     Effect::Found { round: round(number), node: ONE, finding }
 }
 
-/// E3: a node is suspected when two ticks in a row find it silent for more than 150 ms, and trusted again when it is heard.
+/// E3: a node is suspected when two consecutive ticks see more than 150 ms without a heartbeat. Its next heartbeat
+/// clears the suspicion.
 #[test]
 fn a_silent_node_is_suspected_on_the_second_tick() {
     let mut liveness = hearing_one();
@@ -58,7 +59,7 @@ fn a_silent_node_is_suspected_on_the_second_tick() {
     assert_eq!(liveness.suspected().count(), 0);
 }
 
-/// E3: after a pause of this process, the other nodes are not taken for lost.
+/// E3: a local process pause does not cause peers to be suspected.
 #[test]
 fn after_a_pause_of_this_process_nobody_is_suspected() {
     let mut liveness = hearing_one();
@@ -74,8 +75,8 @@ fn after_a_pause_of_this_process_nobody_is_suspected() {
     assert_eq!(ticks(&mut liveness, 400, 550), []);
 }
 
-/// A round may ask about a node after a pause of this process, before the late tick has shown the pause. The finding then comes from a
-/// probe, not from the silence.
+/// A round may request a verdict after a local pause, before the late tick has revealed the pause. The verdict must
+/// then come from a probe, not from the missing heartbeats.
 #[test]
 fn after_a_pause_of_this_process_a_question_is_answered_by_a_probe() {
     let mut liveness = hearing_one();
@@ -85,7 +86,7 @@ fn after_a_pause_of_this_process_a_question_is_answered_by_a_probe() {
     assert_eq!(liveness.step(ms(401), probed(ProbeOutcome::Connected)), [found(1, Finding::Alive)]);
 }
 
-/// E3: after a connection has closed, the port may still accept for a moment. So there are up to four probes, 2 ms apart.
+/// E3: a port may briefly keep accepting after a connection closes, so up to four probes are sent, 2 ms apart.
 #[test]
 fn a_closed_connection_is_probed_until_the_port_refuses() {
     let mut liveness = hearing_one();
@@ -103,7 +104,7 @@ fn a_closed_connection_is_probed_until_the_port_refuses() {
     assert_eq!(listening.step(ms(17), probed(ProbeOutcome::Refused)), [], "no probe is under way");
 }
 
-/// A peer that came back while it was probed is not taken for lost.
+/// A peer that recovers while being probed is not suspected.
 #[test]
 fn a_heartbeat_outweighs_an_older_refusal() {
     let mut liveness = hearing_one();
@@ -113,8 +114,8 @@ fn a_heartbeat_outweighs_an_older_refusal() {
     assert_eq!(liveness.step(ms(14), probed(ProbeOutcome::Connected)), [probe(2)]);
 }
 
-/// E3: a finding is what this node itself sees when it is asked. A refused port or silence means gone; otherwise the node is alive, or its
-/// Raft is silent.
+/// E3: a verdict reflects local observations at the time of the request. A refused connection or a heartbeat timeout
+/// yields `Gone`; otherwise the verdict is `Alive` or `RaftSilent`.
 #[test]
 fn a_finding_is_what_this_node_itself_sees() {
     let ask = |number| Input::Asked { round: round(number), node: ONE };
@@ -146,7 +147,8 @@ fn a_finding_is_what_this_node_itself_sees() {
     assert_eq!(liveness.step(ms(303), stranger), [alive]);
 }
 
-/// If a probe has no outcome within 15 ms, the node counts as alive. So the election gets its answer within the promised 20 ms.
+/// If a probe has no result within 15 ms, the node is reported as alive, so the election gets its verdict within the 20
+/// ms bound.
 #[test]
 fn a_probe_without_outcome_finds_the_node_alive() {
     let mut liveness = hearing_one();
@@ -155,7 +157,7 @@ fn a_probe_without_outcome_finds_the_node_alive() {
     assert_eq!(ticks(&mut liveness, 20, 60), [(35, found(1, Finding::Alive))]);
 }
 
-/// E3: a leader is suspected if its heartbeats go on, but its Raft appends nothing for the lease.
+/// E3: a leader that keeps sending heartbeats but sends no append for a full lease is suspected.
 #[test]
 fn a_leader_that_appends_nothing_is_suspected() {
     let mut liveness = hearing_one();
@@ -171,8 +173,8 @@ fn a_leader_that_appends_nothing_is_suspected() {
     assert_eq!(ticks(&mut hanging, 400, 600), [(560, suspected(Cause::Silence))], "its heartbeats have stopped, too");
 }
 
-/// After a restart a node knows the leader from its log. If it has never heard that leader, the cause of the suspicion is plain silence,
-/// not that only Raft is silent.
+/// After a restart, a node knows the leader from its log. If that leader has never sent a heartbeat, the cause is
+/// `Silence` rather than `RaftSilence`.
 #[test]
 fn a_leader_that_was_never_heard_is_suspected_for_silence() {
     let mut liveness = Liveness::new(settings(vec![ONE, NodeId(3)]));
@@ -188,7 +190,7 @@ fn a_leader_that_was_never_heard_is_suspected_for_silence() {
     );
 }
 
-/// The suspicion of a leader whose Raft is silent ends when Raft follows another leader.
+/// A suspicion based on missing appends is cleared when the Raft leader changes.
 #[test]
 fn a_new_leader_ends_the_suspicion_of_the_old_one() {
     let mut liveness = hearing_one();
@@ -200,7 +202,7 @@ fn a_new_leader_ends_the_suspicion_of_the_old_one() {
     assert_eq!(liveness.step(ms(401), Input::Follows { leader: Some(NodeId(3)) }), [Effect::Trusted { node: ONE }]);
 }
 
-/// A peer is not taken for lost before its first heartbeat. But a probe can find it gone.
+/// A peer is not suspected before its first heartbeat, but a probe can still report it as gone.
 #[test]
 fn a_peer_that_was_never_heard_is_not_lost() {
     let mut liveness = Liveness::new(settings(vec![ONE]));
@@ -213,7 +215,6 @@ fn a_peer_that_was_never_heard_is_not_lost() {
     assert_eq!(liveness.step(ms(1005), probed(ProbeOutcome::NoAnswer)), [found(2, Finding::Gone)]);
 }
 
-/// What comes from or about a node that is no peer is ignored.
 #[test]
 fn nodes_that_are_no_peers_are_ignored() {
     let mut liveness = hearing_one();
@@ -227,7 +228,7 @@ fn nodes_that_are_no_peers_are_ignored() {
     assert_eq!(liveness.last_heard(NodeId(9)), None);
 }
 
-/// E3: an attempt to connect must end before the election stops waiting for the finding.
+/// E3: a connection attempt must finish before the election's verdict timeout.
 #[test]
 fn a_probe_ends_before_the_election_stops_waiting() {
     let settings = settings(vec![ONE]);

@@ -1,4 +1,4 @@
-//! The table of kept files: which files the nodes are to keep, for whom, and how much of them each owner has.
+//! Blob references: which blobs the nodes must store, for which owner, and each owner's total size.
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{KeptFile, KeptOffer};
@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
 
-/// About how many bytes the file of one offer takes in this table.
+/// Approximate size of one offer's entry in this table.
 const OFFER_BYTES: u64 = 512;
 
-/// The files that owners have in one table, and how large they are together.
+/// Reference counts and per-owner sizes of the blobs referenced by one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeptFiles {
-    /// How often each file is named.
+    /// Reference count per owner and blob.
     named: OrdMap<(UserId, KeptFile), u64>,
-    /// How many bytes the files of each owner have.
+    /// Total size of each owner's blobs, in bytes.
     bytes: OrdMap<UserId, u64>,
 }
 
@@ -48,7 +48,7 @@ impl KeptFiles {
         self.bytes.get(&owner).copied().unwrap_or_default()
     }
 
-    /// How many bytes the owner's files would have together with this one.
+    /// Returns the owner's total blob size if this blob were added.
     pub fn bytes_with(&self, owner: UserId, file: KeptFile) -> u64 {
         self.bytes_of(owner).saturating_add(if self.contains(owner, file) { 0 } else { file.bytes })
     }
@@ -62,17 +62,17 @@ impl KeptFiles {
     }
 }
 
-/// The table of the offers' files. Its maps are persistent data structures: a clone shares all data that does not change afterwards.
+/// The blobs referenced by open offers. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredKept")]
 pub struct Kept {
-    /// The owner and the file of each open offer, by the number of its letter.
+    /// The owner and blob of each open offer, keyed by inbox item number.
     offers: OrdMap<u64, (UserId, KeptOffer)>,
     #[serde(skip_serializing)]
     files: KeptFiles,
 }
 
-/// The table in the form that it has in a snapshot.
+/// The snapshot representation of the table, without the derived reference counts.
 #[derive(Deserialize)]
 struct StoredKept {
     #[serde(deserialize_with = "snapshot_serde::map::<u64, _, _, _>")]
@@ -88,14 +88,14 @@ impl From<StoredKept> for Kept {
 }
 
 impl Kept {
-    /// Notes the file of an offer, in place of an earlier one.
+    /// Sets an offer's blob, replacing any previous one.
     pub(super) fn insert(&mut self, number: u64, owner: UserId, offer: KeptOffer) {
         self.remove(number);
         self.files.add(owner, offer.file);
         self.offers.insert(number, (owner, offer));
     }
 
-    /// Forgets the file of an offer that is over.
+    /// Releases the blob of a closed or expired offer.
     pub(super) fn remove(&mut self, number: u64) {
         if let Some((owner, offer)) = self.offers.remove(&number) {
             self.files.remove(owner, offer.file);
@@ -106,7 +106,7 @@ impl Kept {
         &self.files
     }
 
-    /// The file of the offer with this number.
+    /// Returns the blob of the offer with this number.
     pub fn offer(&self, number: u64) -> Option<&KeptOffer> {
         self.offers.get(&number).map(|(_, offer)| offer)
     }

@@ -1,50 +1,51 @@
-//! The time that a leader stamps on its entries.
+//! The leader's clock for timestamping log entries.
 //!
-//! The ledger's time is for spans, not for dates: a key lives as long as was asked for, less 1 % at most, and an answer is stored for at
-//! least [`ANSWERS_KEPT_MS`](super::ANSWERS_KEPT_MS), whatever the wall clocks say. So the ledger's time never runs faster than real time,
-//! except for that 1 %. While a node leads, the time follows that leader's monotonic clock. A new leader continues from the last stamp in
-//! the ledger, because nobody knows for certain how old that stamp is. The wall clock sets the time only in an empty ledger. Afterwards the
-//! ledger's time drifts slowly towards the wall clock, so that a wrong start is corrected.
+//! Ledger time measures durations, not calendar time. Regardless of the wall clocks, a key lives for at least 99% of
+//! its TTL and a cached result is retained for at least [`ANSWERS_KEPT_MS`](super::ANSWERS_KEPT_MS). Ledger time
+//! therefore never runs more than 1% faster than real time. It follows the current leader's monotonic clock. A new
+//! leader resumes from the ledger's last timestamp, because the age of that timestamp is unknown. The wall clock sets
+//! the time only for an empty ledger; after that, ledger time slews toward the wall clock to correct a wrong initial
+//! value.
 //!
-//! The price is that the ledger's time can fall behind. While there is no leader, it stands still. At a change of leader it loses the time
-//! since the last entry, which is at most [`IDLE_MS`] if anything waits for the ledger's time. Keys may live longer by that much, until the
-//! ledger's time has caught up with the wall clock.
+//! The trade-off is that ledger time can lag. It stops while there is no leader, and a leader change loses the time
+//! since the last entry, which is at most [`IDLE_MS`] if any expiry is pending. Keys may outlive their TTL by that much
+//! until ledger time catches up with the wall clock.
 
 use image_cloud_base::id::Term;
 use image_cloud_base::protocol::ledger::Stamp;
 use image_cloud_base::time::Moment;
 
-/// The wall clock may speed the ledger's time up or slow it down by one part in this many: 1 %.
+/// Limits slewing toward the wall clock to one part in this many (1%).
 const DRIFT: u64 = 100;
 
-/// How often a leader without writes adds an entry only for its stamp, in milliseconds. It does so while keys wait to expire, or answers to
-/// be forgotten.
+/// Interval at which an idle leader appends an entry just to advance ledger time, in milliseconds. Applies only while
+/// keys or cached results are waiting to expire.
 pub const IDLE_MS: u64 = 10_000;
 
-/// How far the ledger's time must advance, in milliseconds, so that at least `span` milliseconds have really passed.
+/// Returns how far ledger time must advance to guarantee that `span` milliseconds of real time have elapsed.
 pub(super) const fn at_least(span: u64) -> u64 {
     span + span.div_ceil(DRIFT)
 }
 
-/// The clock by which this node stamps entries while it leads.
+/// The clock that this node uses to timestamp entries while it is leader.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderClock {
     last: Option<ClockReading>,
 }
 
-/// What the clock showed when it was last read.
+/// The most recent clock reading.
 #[derive(Clone, Copy, Debug)]
 struct ClockReading {
-    /// The term in which this node led then.
+    /// The leader term in which the reading was taken.
     term: Term,
     at: Moment,
-    /// The time in microseconds, so that a clock that is read often loses nothing by rounding.
+    /// Ledger time in microseconds, so that frequent reads do not accumulate rounding errors.
     micros: u64,
 }
 
 impl LeaderClock {
-    /// The stamp for an entry that this node adds now, as the leader of `term`. `wall` is the date by the wall clocks, `ledger` the last
-    /// stamp that was applied.
+    /// Returns the timestamp for an entry appended now by the leader of `term`. `wall` is the wall-clock time and
+    /// `ledger` is the last applied timestamp.
     pub fn stamp(&mut self, term: Term, now: Moment, wall: Stamp, ledger: Stamp) -> Stamp {
         let start = if ledger == Stamp::default() { wall } else { ledger };
         let first = ClockReading { term, at: now, micros: micros(start) };
@@ -52,7 +53,7 @@ impl LeaderClock {
         let passed = now.since(last.at).as_micros() as u64;
         let (expected, drift) = (last.micros.saturating_add(passed), passed / DRIFT);
         let corrected = micros(wall).clamp(expected - drift, expected.saturating_add(drift));
-        // A new leader may still be applying entries of its predecessor, whose stamps can be later than its own.
+        // A new leader may still be applying its predecessor's entries, whose timestamps can be later than its own.
         let reading = ClockReading { term, at: last.at.max(now), micros: corrected.max(micros(ledger)) };
         self.last = Some(reading);
         Stamp(reading.micros / 1000)
@@ -74,7 +75,8 @@ mod tests {
         Moment::from_millis(milliseconds)
     }
 
-    /// Reads the clock every 100 ms for a while, and returns the last stamp. The wall clock is ahead by `ahead`.
+    /// Reads the clock every 100 ms over the given range and returns the last timestamp. The wall clock is offset by
+    /// `ahead`.
     fn run(clock: &mut LeaderClock, term: u64, from: u64, until: u64, ahead: i64, mut ledger: Stamp) -> Stamp {
         for now in (from..=until).step_by(100) {
             let wall = Stamp((START + now).saturating_add_signed(ahead));
@@ -115,7 +117,7 @@ mod tests {
         }
     }
 
-    /// Otherwise a leader whose clock is an hour ahead would let keys expire too early.
+    /// Otherwise a leader whose clock is an hour ahead would expire keys early.
     #[test]
     fn a_new_leader_goes_on_from_the_ledgers_time_whatever_its_clock_says() {
         let ledger = Stamp(START + 60_000);
@@ -128,7 +130,8 @@ mod tests {
         }
     }
 
-    /// Its last reading is from an older term. Only the leader in between knows how much time has passed since.
+    /// The reelected leader's last reading is from an older term. Only the intervening leader knows how much time has
+    /// elapsed since.
     #[test]
     fn a_leader_that_returns_does_not_count_the_time_of_another_leader() {
         let mut clock = LeaderClock::default();
@@ -137,7 +140,8 @@ mod tests {
         assert_eq!(clock.stamp(Term(3), at(HOUR), Stamp(START + HOUR), by_another), by_another);
     }
 
-    /// Entries of the previous leader may be applied after the new leader's first stamp. Later stamps must not be earlier than theirs.
+    /// The previous leader's entries may be applied after the new leader's first timestamp. Later timestamps must not
+    /// precede them.
     #[test]
     fn a_stamp_is_never_earlier_than_an_applied_one() {
         let mut clock = LeaderClock::default();

@@ -1,23 +1,24 @@
-//! The table of images: how many views of an image each user has left, and the image's audit chain.
+//! The image table: each user's remaining views of an image, and the image's audit chain.
 //!
-//! At first, the rights to an image are those in its wrap, the part of the sealed file that only nodes can open. The first command that
-//! they permit makes a record in this table. From then on, only the record counts. It is removed when its own expiry and that of the wrap
-//! have passed, because an expired wrap gives no rights. If either has no expiry, the record stays for ever, so that spent views do not
-//! come back.
+//! Initially, an image's rights are those in its wrap, the part of the sealed file that only nodes can unseal. The
+//! first permitted command creates a record in this table, which is authoritative from then on. The record is removed
+//! once both its own expiry and the wrap's have passed, since an expired wrap grants no rights. If either has no
+//! expiry, the record is permanent, so that spent views cannot be restored.
 //!
-//! The audit chain also contains the request id of each command that was done. So a repeated command is recognized as long as the record
-//! lives. The stored answers to key-value writes do not suffice here: a signature is valid for two minutes before and after its date,
-//! longer than they are stored. A command's signature is checked before its id is looked up, so an outdated command gets no answer.
+//! The audit chain also stores the request ID of each applied command, so duplicates are detected for the lifetime of
+//! the record. The key-value deduplication table is insufficient here, because a signature is valid for two minutes on
+//! either side of its timestamp, which exceeds that table's TTL. The signature is checked before the ID is looked up,
+//! so a command with an expired signature never gets a cached result.
 //!
-//! A refused command leaves no record. Otherwise anybody could fill the ledger. The refusal is remembered separately for four minutes, so
-//! that a late copy of the command is refused, too. Only a refused *view* is decided anew: the reader's program repeats it with the same id
-//! until it has the picture.
+//! A rejected command creates no record; otherwise any user could fill the ledger. The rejection is cached separately
+//! for four minutes, so that a delayed duplicate is also rejected. Only a rejected *view* is reevaluated, because the
+//! recipient's client retries it with the same ID until it gets the image.
 //!
-//! A node that knows of a record leaves the wrap's terms out of its commands. If the record is gone when such a command is applied, the
-//! command is refused. So nobody can make a new record from an expired wrap, not even the owner.
+//! A node that has seen a record omits the wrap's terms from its commands. If the record has been removed when such a
+//! command is applied, the command is rejected. Not even the owner can recreate a record from an expired wrap.
 //!
-//! The owner's own views are not counted and leave nothing in this table. They are still log entries, which check that the owner signs with
-//! her present keys.
+//! The owner's own views are not counted and are not recorded in this table. They still go through the log, which
+//! verifies that the owner signed with their current keys.
 
 use std::collections::BTreeMap;
 
@@ -33,43 +34,43 @@ use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
 
-/// About how many bytes a record takes, without its rights and its audit entries.
+/// Approximate size of a record, excluding its rights and audit entries.
 const RECORD_BYTES: u64 = 512;
-/// About how many bytes a right takes.
+/// Approximate size of one user's rights.
 const RIGHT_BYTES: u64 = 192;
-/// About how many bytes an audit entry takes.
+/// Approximate size of an audit entry.
 const ENTRY_BYTES: u64 = 384;
 
-/// About how many bytes the records of one owner's images may take together: 64 MiB, some 170,000 entries. So no owner can fill the ledger
-/// for everybody.
+/// Approximate quota for one owner's image records: 64 MiB, or about 170,000 audit entries. Prevents a single owner
+/// from filling the ledger.
 pub(super) const BYTES_OF_AN_OWNER: u64 = 64 << 20;
 
-/// How often a user may give back leased views of one image. A lease that is given back costs no view, but adds two audit entries. Without
-/// a limit, a reader could fill the owner's share of the ledger.
+/// Maximum number of lease returns per user and image. A returned lease costs no views but adds two audit entries, so
+/// without a limit a recipient could exhaust the owner's quota.
 const RETURNS_PER_USER: u64 = 64;
 
-/// The most records that one log entry removes, so that no entry takes long. The next entries remove the others.
+/// Maximum number of records removed per log entry, to bound apply latency. Later entries remove the rest.
 const FORGOTTEN_AT_ONCE: usize = 1024;
 
-/// The table.
+/// Image records and their derived indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredImages")]
 pub(super) struct Images {
     records: OrdMap<ImageId, Record>,
-    /// When each record may be removed.
+    /// Expiry index: when each record can be removed.
     #[serde(skip_serializing)]
     due: OrdSet<(Date, ImageId)>,
-    /// The images of each owner.
+    /// Index of images by owner.
     #[serde(skip_serializing)]
     owned: OrdSet<(UserId, ImageId)>,
-    /// About how many bytes the records of each owner take.
+    /// Approximate size of each owner's records.
     #[serde(skip_serializing)]
     bytes: OrdMap<UserId, u64>,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
 }
 
-/// The table in the form that it has in a snapshot.
+/// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
 struct StoredImages {
     #[serde(deserialize_with = "snapshot_serde::map::<ImageId, _, _, _>")]
@@ -95,23 +96,23 @@ struct Record {
     standing: RightsState,
     #[serde(deserialize_with = "snapshot_serde::vector")]
     audit: Vector<AuditEntry>,
-    /// The requests that were done, with the numbers of their audit entries. None is done twice while the record exists.
+    /// Maps each applied request to its audit entry number. Deduplicates requests for the lifetime of the record.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
     done: OrdMap<(UserId, RequestId), u64>,
-    /// The views that were given back of each lease, by the request that made the lease.
+    /// Returned views per lease, keyed by the request that created the lease.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
     returned: OrdMap<(UserId, RequestId), Returned>,
     link: Link,
 }
 
-/// The views that were given back of one lease, and in how many returns.
+/// The number of views returned from one lease, and the number of returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Returned {
     views: u64,
     times: u64,
 }
 
-/// The present rights to an image. A command changes a copy, which is small. If the command is refused half-way, the copy is dropped.
+/// The current rights to an image. Commands modify a cheap copy, which is discarded if the command is rejected midway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RightsState {
     expires: Option<Date>,
@@ -119,25 +120,25 @@ struct RightsState {
     leases_returnable: bool,
 }
 
-/// A lease whose views may still be given back.
+/// A lease whose views can still be returned.
 struct ReturnableLease {
     at: Date,
     for_ms: u64,
-    /// How many views may still be given back.
+    /// Number of views that can still be returned.
     views: u64,
 }
 
-/// A command on an image, with everything else that decides its result, except for the tables.
+/// An image command and all inputs, other than the tables, that determine its result.
 pub(super) struct Asked<'a> {
-    /// The number of its entry in the log.
+    /// Log index of the command's entry.
     pub commit: u64,
-    /// The user who asks.
+    /// The user who issued the command.
     pub by: UserId,
     pub id: RequestId,
     pub command: &'a ImageCommand,
-    /// The latest date of any entry. What has expired by this date stays expired.
+    /// The highest timestamp of any entry so far. Anything expired by this time stays expired.
     pub latest_date: Date,
-    /// The date of this entry. It is written into the audit chain, and decides whether a lease has ended.
+    /// This entry's timestamp. Recorded in the audit chain and used to check lease expiry.
     pub entry_date: Date,
 }
 
@@ -153,19 +154,19 @@ impl Record {
         }
     }
 
-    /// Makes the first record of an image from its wrap, unless the wrap has expired. Only the owner and the users that the wrap names
-    /// learn that it has expired.
+    /// Creates an image's first record from its wrap, unless the wrap has expired. The expiry is revealed only to the
+    /// owner and the users listed in the wrap.
     fn from_wrap(image: ImageId, terms: &WrapTerms, by: UserId, latest_date: Date) -> Result<Record, RefusedWhy> {
         if terms.expires.is_some_and(|expires| expires <= latest_date) {
             let is_named = terms.owner == by || terms.rights.contains_key(&by);
             return Err(if is_named { RefusedWhy::Expired } else { RefusedWhy::NoRight });
         }
-        // Nodes make the same check when they seal. So a wrap that fails it was not made by a node.
+        // Nodes run the same check when sealing, so a wrap that fails it was not created by a node.
         check_rights(&terms.rights)?;
         Ok(Record::new(image, terms))
     }
 
-    /// When the record may be removed; `None` if never.
+    /// When the record can be removed, or `None` if it is permanent.
     fn removable_from(&self) -> Option<Date> {
         Some(self.terms.expires?.max(self.standing.expires?))
     }
@@ -175,14 +176,15 @@ impl Record {
         RECORD_BYTES + RIGHT_BYTES * rights + ENTRY_BYTES * self.audit.len() as u64
     }
 
-    /// The audit entry of the request, if the request was done before. An id that was used for another action is refused.
+    /// Returns the audit entry of an already applied request, or an error if its ID was used for a different action.
     fn repeated(&self, by: UserId, id: RequestId, action: &ImageAction) -> Option<Result<&AuditEntry, RefusedWhy>> {
         let number = *self.done.get(&(by, id))?;
         let entry = self.audit.get(number as usize - 1)?;
         Some(if entry.action == *action { Ok(entry) } else { Err(RefusedWhy::IdReused) })
     }
 
-    /// The lease that the user made with this request. `None` if there is none, or if the user has given back views too often.
+    /// Returns the lease created by the given request, or `None` if there is none or the user has reached the return
+    /// limit.
     fn lease(&self, by: UserId, id: RequestId) -> Option<ReturnableLease> {
         let number = *self.done.get(&(by, id))?;
         let AuditEntry { at, action: ImageAction::Lease { views, for_ms }, .. } =
@@ -197,7 +199,7 @@ impl Record {
         (times < RETURNS_PER_USER).then_some(ReturnableLease { at, for_ms, views })
     }
 
-    /// Adds a command that was done to the audit chain.
+    /// Appends an applied command to the audit chain.
     fn append_to_audit(&mut self, asked: &Asked<'_>, right: Option<Right>) {
         let number = self.audit.len() as u64 + 1;
         let Asked { commit, by, id, command, entry_date, .. } = *asked;
@@ -277,7 +279,7 @@ impl RightsState {
         }
     }
 
-    /// Takes `views` from the views that are left. `count` adds them to those that are spent or leased.
+    /// Deducts `views` from the remaining views. `count` records them as spent or leased.
     fn spend(
         &mut self,
         by: UserId,
@@ -316,12 +318,12 @@ impl RightsState {
         }
         let right = self.rights.get_mut(&by).ok_or(RefusedWhy::NoRight)?;
         right.leased = right.leased.checked_sub(views).ok_or(RefusedWhy::NotReturnable)?;
-        // A right that the owner has revoked stays closed: views that are given back to it count as revoked.
+        // A revoked right stays revoked: views returned to it count as revoked.
         *(if right.is_revoked { &mut right.revoked } else { &mut right.left }) += views;
         Ok(*right)
     }
 
-    /// Sets how many views are left. An increase counts as granted, a decrease as revoked.
+    /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
     fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, RefusedWhy> {
         let known = self.rights.get(&user).copied();
         if known.is_none() && self.rights.len() >= MOST_RIGHTS {
@@ -341,14 +343,14 @@ impl RightsState {
     }
 }
 
-/// When a lease ends: after `for_ms`, or earlier if the image expires.
+/// Returns when a lease ends: after `for_ms`, or when the image expires if that is earlier.
 fn until(at: Date, for_ms: u64, expires: Option<Date>) -> Date {
     let until = Date(at.0.saturating_add(for_ms));
     expires.map_or(until, |expires| expires.min(until))
 }
 
 impl Images {
-    /// Applies a command, once for each request id.
+    /// Applies a command. Idempotent per request ID.
     pub fn apply(
         &mut self,
         asked: &Asked<'_>,
@@ -362,7 +364,7 @@ impl Images {
             return Ok(Applied { commit: entry.commit, done, leaves_a_trace: true });
         }
         let without_trace = |done| Ok(Applied { commit: asked.commit, done, leaves_a_trace: false });
-        // The node leaves out the terms if it has seen a record. If that record is gone, the caller must not learn that there was one.
+        // The node omits the terms if it has seen a record. If that record was removed, do not reveal that it existed.
         let terms = known.map(|record| &record.terms).or(asked.command.terms.as_ref()).ok_or(RefusedWhy::NoRight)?;
         if is_owners_view(terms, asked.by, action) {
             // The owner's own views are not counted, so nothing is stored.
@@ -388,7 +390,7 @@ impl Images {
         let right = standing.perform(asked, owner, lease)?;
         let done = done(asked.entry_date, action, right, standing.expires);
         if standing == record.standing {
-            // A command that changes nothing leaves no trace, however often it is repeated.
+            // No-op commands are never recorded, no matter how often they are repeated.
             return without_trace(done);
         }
         let more = fresh.as_ref().map_or(0, Record::footprint_bytes) + RIGHT_BYTES + ENTRY_BYTES;
@@ -407,7 +409,7 @@ impl Images {
         Ok(Applied { commit: asked.commit, done, leaves_a_trace: true })
     }
 
-    /// Whether the command will add nothing to the ledger, because it was done before or is the owner's own view.
+    /// Whether the command adds nothing to the ledger, because it is a duplicate or the owner's own view.
     pub fn is_settled(&self, by: UserId, id: RequestId, command: &ImageCommand) -> bool {
         let known = self.records.get(&command.image);
         let is_repeated = known.is_some_and(|record| record.repeated(by, id, &command.action).is_some());
@@ -415,14 +417,14 @@ impl Images {
         is_repeated || terms.is_some_and(|terms| is_owners_view(terms, by, &command.action))
     }
 
-    /// When the user did this request, if it was done.
+    /// Returns when the user's request was applied, if it was.
     pub fn done_at(&self, image: ImageId, by: UserId, id: RequestId) -> Option<Date> {
         let record = self.records.get(&image)?;
         let number = *record.done.get(&(by, id))?;
         record.audit.get(number as usize - 1).map(|entry| entry.at)
     }
 
-    /// About how many bytes the records of an owner take.
+    /// Approximate size of an owner's records, in bytes.
     pub fn bytes_of(&self, owner: UserId) -> u64 {
         self.bytes.get(&owner).copied().unwrap_or_default()
     }
@@ -432,8 +434,8 @@ impl Images {
         self.records.contains_key(&image)
     }
 
-    /// Changes a record in place. If the image has no record, inserts `fresh` first. Replacing the record by a changed copy would copy the
-    /// end of its audit chain each time.
+    /// Updates a record in place, first inserting `fresh` if the image has none. Replacing the record with a modified
+    /// clone would copy the tail of its audit chain every time.
     fn change(&mut self, image: ImageId, owner: UserId, fresh: Option<Record>, change: impl FnOnce(&mut Record)) {
         let bytes = self.bytes.entry(owner).or_default();
         if let Some(fresh) = fresh {
@@ -482,7 +484,7 @@ impl Images {
         self.due.get_min().is_some_and(|(date, _)| *date <= now)
     }
 
-    /// Whether the owner has taken back a user's right to an image.
+    /// Whether the owner has revoked the user's right to the image.
     pub fn is_revoked(&self, image: ImageId, user: UserId) -> bool {
         let right = self.records.get(&image).and_then(|record| record.standing.rights.get(&user));
         right.is_some_and(|right| right.is_revoked)
@@ -492,7 +494,8 @@ impl Images {
         self.records.get(&image).map(Record::to_image_record)
     }
 
-    /// The rights to an image, for a user who has its wrap. They come from the image's record, or from the wrap if there is no record yet.
+    /// Returns an image's rights for a user who holds its wrap, from the record if there is one and otherwise from the
+    /// wrap.
     pub fn look(
         &self,
         image: ImageId,
@@ -508,7 +511,7 @@ impl Images {
         if has_right { Ok(record) } else { Err(RefusedWhy::NoRight) }
     }
 
-    /// The images of an owner in the order of their ids, from the first one after `after`.
+    /// Lists an owner's images in ID order, starting after `after`.
     pub fn owned_by(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRecord)> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let from = after.map_or(Included((owner, ImageId([0; 32]))), |after| Excluded((owner, after)));
@@ -516,7 +519,7 @@ impl Images {
         mine.filter_map(|(_, image)| Some((*image, self.get(*image)?))).collect()
     }
 
-    /// Entries of an image's audit chain, from the first one after number `after`.
+    /// Lists an image's audit entries, starting after entry number `after`.
     pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<AuditEntry> {
         let entries = self.records.get(&image).map(|record| &record.audit);
         let Some(entries) = entries else { return Vec::new() };
@@ -527,27 +530,27 @@ impl Images {
         self.records.len()
     }
 
-    /// About how many bytes the table takes.
+    /// Approximate size of the table, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
         self.footprint_bytes
     }
 }
 
-/// The result of a command, and the number of the log entry that did it.
+/// A command's output and the log index at which it was applied.
 pub(super) struct Applied {
     pub commit: u64,
     pub done: ImageDone,
-    /// Whether the image's record contains the command, and with it the request id.
+    /// Whether the command, including its request ID, is stored in the image's record.
     pub leaves_a_trace: bool,
 }
 
-/// The result of an action that was done at `at`.
+/// Builds the output of an action applied at `at`.
 fn done(at: Date, action: &ImageAction, right: Option<Right>, expires: Option<Date>) -> ImageDone {
     let until = if let ImageAction::Lease { for_ms, .. } = action { Some(until(at, *for_ms, expires)) } else { None };
     ImageDone { right, until }
 }
 
-/// Whether the owner views her own image, which is not counted.
+/// Whether the owner is viewing their own image, which is not counted.
 fn is_owners_view(terms: &WrapTerms, by: UserId, action: &ImageAction) -> bool {
     terms.owner == by && *action == ImageAction::View
 }

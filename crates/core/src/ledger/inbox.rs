@@ -1,11 +1,11 @@
-//! The table of letters: requests for views, offers of pictures, and where each user can be reached.
+//! The inbox table: view requests, image offers and user presence.
 //!
-//! Letters are numbered in the order of the log, and each is stored for the same time, whatever becomes of it. So the letters with the
-//! lowest numbers are always removed first. If a user repeats an open letter, no second one is written, so nobody gets a heap of equal
-//! requests. If the repeated letter asks for another number of views, it replaces the first one under a new number. So the letter behind a
-//! number never changes what it asks for.
+//! Items are numbered in log order and all have the same TTL regardless of state, so they expire in number order.
+//! Resending an open item does not create a second one, so recipients are not flooded with identical requests. If the
+//! resent item requests a different number of views, it replaces the original under a new number. The request that a
+//! number refers to therefore never changes.
 //!
-//! The letters that a user writes count towards that user's share of the ledger.
+//! Items count toward their sender's ledger quota.
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::inbox::{
@@ -22,46 +22,47 @@ use super::blobs::Kept;
 use super::images::{Asked, BYTES_OF_AN_OWNER, Images};
 use super::snapshot_serde;
 
-/// About how many bytes a letter takes, without the picture's name and the rights in its terms.
+/// Approximate size of an inbox item, excluding the image name and the rights in its terms.
 const LETTER_BYTES: u64 = 640;
-/// About how many bytes a right in a letter's terms takes.
+/// Approximate size of one right in an item's terms.
 const TERM_BYTES: u64 = 48;
-/// About how many bytes the presence of a user takes.
+/// Approximate size of a user's presence record.
 const PRESENCE_BYTES: u64 = 512;
-/// The most letters that one log entry removes, and the most presences, so that no entry takes long. The next entries remove the others.
+/// Maximum number of items, and separately of presence records, removed per log entry, to bound apply latency. Later
+/// entries remove the rest.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
 
-/// The table. Its maps are persistent data structures: a clone shares all data that does not change afterwards.
+/// Inbox items and presence records. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredLetters")]
 pub struct Letters {
-    /// The number of the last letter.
+    /// The last assigned item number.
     last: u64,
     letters: OrdMap<u64, WrittenLetter>,
     present: OrdMap<UserId, Present>,
-    /// The letters of each user, written and received.
+    /// Index of each user's sent and received items.
     #[serde(skip_serializing)]
     of: OrdSet<(UserId, u64)>,
-    /// The letters that wait for an answer, by writer and reader.
+    /// Index of open items by sender and recipient.
     #[serde(skip_serializing)]
     open: OrdSet<(UserId, UserId, u64)>,
-    /// The letter that each request wrote.
+    /// The item created by each request, for deduplication.
     #[serde(skip_serializing)]
     ids: OrdMap<(UserId, RequestId), u64>,
-    /// About how many bytes the letters of each writer take.
+    /// Approximate size of each sender's items, in bytes.
     #[serde(skip_serializing)]
     bytes: OrdMap<UserId, u64>,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
-    /// When each user's presence ends.
+    /// Expiry index for presence records.
     #[serde(skip_serializing)]
     leaving: OrdSet<(Date, UserId)>,
-    /// Stored separately, at the end of a snapshot, from the level on that has it.
+    /// The offers' blobs. Serialized separately at the end of a snapshot, if the cluster version supports them.
     #[serde(skip_serializing)]
     kept: Kept,
 }
 
-/// The table in the form that it has in a snapshot.
+/// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
 struct StoredLetters {
     last: u64,
@@ -80,25 +81,24 @@ impl From<StoredLetters> for Letters {
     }
 }
 
-/// A letter with its state.
+/// An inbox item and its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrittenLetter {
-    /// The user who wrote it.
+    /// The sender.
     pub from: UserId,
-    /// What it says.
+    /// The item's contents.
     pub letter: NewLetter,
-    /// When it was written.
+    /// When the item was created.
     pub at: Date,
-    /// What has become of it.
     pub state: LetterState,
-    /// The request that wrote it.
+    /// The request that created the item.
     id: RequestId,
-    /// The request that answered it.
+    /// The request that last changed the item's state.
     answered_by: Option<RequestId>,
 }
 
 impl WrittenLetter {
-    /// When it is removed.
+    /// When the item expires.
     pub fn until(&self) -> Date {
         Date(self.at.0.saturating_add(KEPT_MS))
     }
@@ -113,28 +113,28 @@ impl WrittenLetter {
     }
 }
 
-/// Where a user can be reached, and when this expires.
+/// A user's presence and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Present {
     until: Date,
     presence: Presence,
 }
 
-/// A command on letters, with everything else that decides its result, except for the tables.
+/// An inbox command and all inputs, other than the tables, that determine its result.
 pub(super) struct Commanded<'a> {
     pub commit: u64,
     pub by: UserId,
     pub id: RequestId,
     pub command: &'a LetterCommand,
-    /// The latest date of any entry, which never goes back.
+    /// The highest timestamp of any entry so far. Never decreases.
     pub latest_date: Date,
     pub entry_date: Date,
-    /// How many bytes the cluster keeps for links of this user.
+    /// Total size of the blobs referenced by the user's share links, in bytes.
     pub kept_for_links: u64,
 }
 
 impl Letters {
-    /// Applies a command. Repeating it changes nothing more.
+    /// Applies a command. Idempotent.
     pub(super) fn apply(
         &mut self,
         commanded: &Commanded<'_>,
@@ -237,7 +237,7 @@ impl Letters {
         if to == *by {
             return Err(RefusedWhy::ToOneself);
         }
-        // Whoever asks an owner for views is not told whether that owner was expelled.
+        // A view request must not reveal whether the owner was expelled.
         if !new.is_request() && !may_have_rights(to) {
             return Err(RefusedWhy::NoSuchUser);
         }
@@ -246,8 +246,8 @@ impl Letters {
         if let Some(number) = known
             && self.letters.get(&number).is_some_and(|written| written.letter.matter == letter.matter)
         {
-            // Store the id of the new request. If its answer is lost, the client sends it again, perhaps after the letter was closed, and
-            // must get this letter then.
+            // Store the new request's ID. If the response is lost, the client retries, possibly after the item was
+            // closed, and must still get this item.
             if let Some(written) = self.remove(number) {
                 self.insert(number, WrittenLetter { id: *id, ..written });
             }
@@ -261,8 +261,8 @@ impl Letters {
             return Err(RefusedWhy::OwnerIsFull);
         }
         if let Some(number) = known {
-            // The new letter gets a new number. Otherwise its reader, who has only seen the old one, could approve more views than
-            // intended.
+            // Assign a new number. Otherwise the recipient, having seen only the old item, could approve more views
+            // than intended.
             self.answer(number, LetterState::Withdrawn, *id);
         }
         self.last += 1;
@@ -270,7 +270,8 @@ impl Letters {
         Ok(self.last)
     }
 
-    /// The open letters from one user to another, with their images: the requests for views if `requests` is true, otherwise the offers.
+    /// Returns the open items from one user to another, with their images: view requests if `requests` is `true`,
+    /// otherwise offers.
     fn open_between(&self, from: UserId, to: UserId, requests: bool) -> impl Iterator<Item = (u64, ImageId)> {
         let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
         let known = numbers.filter_map(|number| Some((number, self.letters.get(&number)?)));
@@ -279,7 +280,7 @@ impl Letters {
             .map(|(number, known)| (number, known.letter.image))
     }
 
-    /// Sets the state of a letter, and which request did it.
+    /// Sets an item's state and records the request that changed it.
     fn answer(&mut self, number: u64, state: LetterState, id: RequestId) {
         if let Some(written) = self.remove(number) {
             self.insert(number, WrittenLetter { state, answered_by: Some(id), ..written });
@@ -319,7 +320,7 @@ impl Letters {
         Some(written)
     }
 
-    /// Removes expired letters and presences, up to a limit.
+    /// Removes expired items and presence records, up to a limit.
     pub(super) fn forget(&mut self, latest_date: Date) {
         for _ in 0..FORGOTTEN_AT_ONCE {
             let first = self.letters.get_min().filter(|(_, written)| written.until() <= latest_date);
@@ -334,49 +335,49 @@ impl Letters {
         }
     }
 
-    /// A letter that the user has written or received.
+    /// Returns an item if the user is its sender or recipient.
     pub fn of_user(&self, user: UserId, number: u64) -> Option<&WrittenLetter> {
         self.letters.get(&number).filter(|written| written.from == user || written.letter.to == user)
     }
 
-    /// The letters that the user has written or received, from the first one after number `after`.
+    /// Lists the user's sent and received items, starting after number `after`.
     pub fn behind(&self, user: UserId, after: u64) -> impl Iterator<Item = (u64, &WrittenLetter)> {
         let numbers = self.of.range((user, after.saturating_add(1))..=(user, u64::MAX)).map(|(_, number)| *number);
         numbers.filter_map(|number| Some((number, self.letters.get(&number)?)))
     }
 
-    /// Where the user can be reached at that time.
+    /// Returns the user's presence, unless it has expired by `at`.
     pub fn presence(&self, user: UserId, at: Date) -> Option<&Presence> {
         self.present.get(&user).filter(|present| present.until > at).map(|present| &present.presence)
     }
 
-    /// The number of the next letter or link.
+    /// The next number to assign. Inbox items and share links use the same sequence.
     pub(super) fn next_number(&self) -> u64 {
         self.last + 1
     }
 
-    /// Gives this number away.
+    /// Marks `number` as assigned.
     pub(super) fn take_number(&mut self, number: u64) {
         self.last = number;
     }
 
-    /// The files that the cluster keeps for open offers.
+    /// The blobs referenced by open offers.
     pub fn kept(&self) -> &Kept {
         &self.kept
     }
 
-    /// The same letters with these files, which a snapshot stores separately.
+    /// Attaches the offer blobs, which a snapshot stores separately.
     pub fn with_kept(self, kept: Kept) -> Letters {
         Letters { kept, ..self }
     }
 
-    /// About how many bytes the table takes.
+    /// Approximate size of the table, in bytes.
     pub(super) fn footprint_bytes(&self) -> u64 {
         self.footprint_bytes + PRESENCE_BYTES * self.present.len() as u64 + self.kept.footprint_bytes()
     }
 }
 
-/// Whether the picture of an offer in this state may be fetched.
+/// Whether the image of an offer in this state can be fetched.
 fn is_offered(state: LetterState) -> bool {
     matches!(state, LetterState::Open | LetterState::Fetched)
 }

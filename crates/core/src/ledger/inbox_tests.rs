@@ -1,4 +1,4 @@
-//! Tests of the table of letters: a repeated letter gets no second number, each letter gets one answer, and only the owner gives views.
+//! Inbox table tests: duplicates get no new number, each item is resolved once, and only the owner can grant views.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ impl World {
     }
 }
 
-/// A letter about a picture that alice owns. Its wrap lets bob open it three times.
+/// Builds an item about an image that Alice owns. Its wrap grants Bob three views.
 fn letter(to: u8, image: u8, matter: Matter) -> LetterAction {
     let rights = BTreeMap::from([(user(BOB), 3)]);
     let terms = WrapTerms { owner: user(ALICE), rights, expires: None, leases_returnable: false };
@@ -103,7 +103,7 @@ fn an_owner_can_approve_a_request_only_once() {
     assert_eq!(again, RefusedWhy::LetterAnswered { state: LetterState::Approved { views: 3 } });
     assert!(again.to_string().contains("approved before: 3 views"), "{again}");
     assert_eq!(world.act(ALICE, LetterAction::Close { number: 1 }), Err(again));
-    // Carol's next letter has the next number, and alice gives as many views as it asks for.
+    // Carol's next request gets the next number, and Alice grants the requested number of views.
     assert_eq!(world.act(CAROL, request(9, 2)), Ok(Some((2, LetterState::Open))));
     assert!(world.act(ALICE, LetterAction::Approve { number: 2, views: None }).is_ok());
     assert_eq!(world.left(9, CAROL), 5);
@@ -114,7 +114,7 @@ fn a_repeated_letter_is_written_once_and_open_letters_are_limited() {
     let mut world = World::new();
     assert_eq!(world.act(CAROL, request(0, 1)), Ok(Some((1, LetterState::Open))));
     assert_eq!(world.act(CAROL, request(0, 1)), Ok(Some((1, LetterState::Open))), "the same letter");
-    // Alice has read that carol asks for one view. Approving that number must not give her a million.
+    // Alice has seen Carol's request for one view. Approving that number must not grant a million.
     assert_eq!(world.act(CAROL, request(0, 1_000_000)), Ok(Some((2, LetterState::Open))));
     let outdated = RefusedWhy::LetterAnswered { state: LetterState::Withdrawn };
     assert_eq!(world.act(ALICE, LetterAction::Approve { number: 1, views: None }), Err(outdated));
@@ -148,8 +148,8 @@ fn an_offer_is_fetched_declined_or_withdrawn() {
     assert_eq!(world.ledger.letters().behind(user(CAROL), 0).count(), 0);
 }
 
-/// Bob repeats his request with a new id while the first letter is open. That answer is lost, and he sends the same id again after alice
-/// has refused.
+/// Bob resends his request with a new ID while the first item is open. The response is lost, and he retries that ID
+/// after Alice has declined.
 #[test]
 fn a_request_that_is_repeated_writes_no_second_letter() {
     let mut world = World::new();
@@ -171,7 +171,7 @@ fn letters_and_presence_expire_and_numbers_are_not_reused() {
     world.act(ALICE, LetterAction::Appear(Presence::default())).unwrap();
     assert_eq!(at(&world, NOW), None);
     let taken = world.ledger.footprint_bytes();
-    // Alice's program ends without withdrawing her presence.
+    // Alice's client exits without clearing her presence.
     world.act(ALICE, LetterAction::Appear(presence)).unwrap();
     assert!(world.ledger.footprint_bytes() > taken);
     world.now += PRESENT_MS;

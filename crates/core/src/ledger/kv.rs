@@ -7,28 +7,28 @@ use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
 
-/// The most bytes of keys and values in one page of a list, 1 MiB; a page has at least one key.
+/// Maximum total size of the keys and values in one list page (1 MiB). A page always contains at least one key.
 pub const PAGE_LIMIT: usize = 1 << 20;
 
-/// The most expired keys that one log entry removes, so that no entry takes long. The next entries remove the others. An expired key is not
-/// shown any more, even if it has not been removed yet.
+/// Maximum number of expired keys removed per log entry, to bound apply latency. Later entries remove the rest. Expired
+/// keys are hidden even before they are removed.
 pub(super) const EXPIRED_AT_ONCE: usize = 1024;
 
-/// The table. Its maps are persistent data structures: a clone shares all data that does not change afterwards.
+/// The key-value table. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredTable")]
 pub(super) struct Table {
     values: OrdMap<Bytes, Value>,
-    /// The keys that expire, by the time when they do.
+    /// Expiry index: keys with a TTL, ordered by expiry time.
     due: OrdSet<(Stamp, Bytes)>,
-    /// Bytes of all keys and values.
+    /// Total size of all keys and values, in bytes.
     size_bytes: u64,
-    /// Bytes of the keys in `due`, which are there in addition to `values`.
+    /// Total size of the keys duplicated in `due`, in bytes.
     #[serde(skip_serializing)]
     due_bytes: u64,
 }
 
-/// The table in the form that it has in a snapshot.
+/// The snapshot representation of the table.
 #[derive(Deserialize)]
 struct StoredTable {
     #[serde(deserialize_with = "snapshot_serde::map::<snapshot_serde::Key, _, _, _>")]
@@ -66,7 +66,7 @@ impl Value {
     }
 }
 
-/// A part of a list.
+/// One page of a key listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The keys and values, in order.
@@ -76,15 +76,14 @@ pub struct Page {
 }
 
 impl Table {
-    /// Applies all operations, or none. Also returns whether anything changed.
+    /// Applies the operations atomically. Also returns whether anything changed.
     pub fn apply(
         &mut self,
         operations: &[KvOperation],
         now: Stamp,
         revision: u64,
     ) -> Result<(Vec<KvResult>, bool), Refused> {
-        // If an operation fails, this clone restores the state before the command. It costs a few pointers. A single operation needs none,
-        // because it fails before it changes anything.
+        // Take a cheap clone for rollback. A single operation needs none, because it fails before modifying anything.
         let before = (operations.len() > 1).then(|| self.clone());
         let mut results = Vec::with_capacity(operations.len());
         for (index, operation) in operations.iter().enumerate() {
@@ -111,7 +110,7 @@ impl Table {
             }
             KvOperation::Delete { key } => {
                 let was_there = self.alive(key, now).is_some();
-                // If the key has expired, leave it to `expire`, whose result notifies the watchers.
+                // Leave an expired key to `expire`, whose result notifies watchers.
                 if was_there {
                     self.remove(key);
                 }
@@ -163,7 +162,7 @@ impl Table {
         self.account_for_removal(key, old);
     }
 
-    /// Corrects the sizes and `due` after a value was removed or replaced.
+    /// Updates the size counters and the expiry index after a value was removed or replaced.
     fn account_for_removal(&mut self, key: &Bytes, old: Option<Value>) {
         let Some(old) = old else { return };
         self.size_bytes -= (key.len() + old.value.len()) as u64;
@@ -226,14 +225,14 @@ impl Table {
         self.size_bytes
     }
 
-    /// About how many bytes the table takes, if each key takes `beside_a_key` bytes in addition to itself and its value. A key that expires
+    /// Approximate size of the table in bytes, given an overhead of `beside_a_key` bytes per key. A key with a TTL
     /// counts twice, because it is also in `due`.
     pub fn footprint_bytes(&self, beside_a_key: u64) -> u64 {
         let keys = (self.values.len() + self.due.len()) as u64;
         self.size_bytes + self.due_bytes + keys * beside_a_key
     }
 
-    /// Whether any key will expire.
+    /// Whether any key has a TTL.
     pub fn expires(&self) -> bool {
         !self.due.is_empty()
     }

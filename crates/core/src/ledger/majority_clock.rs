@@ -1,15 +1,18 @@
-//! The date that a leader stamps on its entries: the latest date that the clocks of a majority of the voters have reached.
+//! Cluster wall-clock time: the latest time that the clocks of a majority of voters have reached. The leader records it
+//! in each entry.
 //!
-//! What has expired by the date of an entry stays expired, so no single clock may set that date. Each heartbeat carries the clock of its
-//! sender. The receiver adds the time that has passed since, by its own monotonic clock. So every node knows the date, not only the leader.
+//! Anything that has expired by an entry's timestamp stays expired, so no single clock may determine it. Each heartbeat
+//! carries the sender's wall-clock time, which the receiver extrapolates with its own monotonic clock. Every node
+//! therefore knows the cluster time, not just the leader.
 //!
-//! The date does not go back. A clock that is far behind the date is taken for wrong and left out. If fewer clocks than a majority remain,
-//! the earliest of them counts. There is one exception: if a majority of the clocks is far behind the date, the date itself was wrong, and
-//! it goes back. Otherwise nobody's signature would be accepted until the clocks had reached the date.
+//! Cluster time normally never decreases. A clock that is far behind is treated as faulty and excluded; if fewer than a
+//! majority remain, the earliest of them is used. The exception is when a majority of clocks is far behind: then the
+//! cluster time itself was wrong and is moved back. Otherwise no signature would be accepted until the clocks caught
+//! up.
 //!
-//! An entry has both a date and a stamp. The date is for signatures and for the expiry of images. The stamp (`clock.rs`) is for spans of
-//! time, and may be a day behind after a day without a leader. Since the date can go back, expiry is compared with the latest date of any
-//! entry. Otherwise an expired image could be opened again.
+//! Each entry has two timestamps. Cluster time is used for signatures and image expiry. Ledger time (`clock.rs`)
+//! measures durations, and can be a day behind after a day without a leader. Because cluster time can move back, expiry
+//! is checked against the highest timestamp of any entry; otherwise an expired image could be opened again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,30 +23,31 @@ use image_cloud_base::protocol::status::WrongClock;
 use image_cloud_base::protocol::user::{Date, SIGNED_WITHIN_MS};
 use image_cloud_base::time::Moment;
 
-/// From this difference to the date on, a clock is far off, in milliseconds. It is half of the difference at which signatures are refused,
-/// so that people hear of a wrong clock before that happens. The clocks of healthy nodes differ by less than a second, late heartbeats
-/// included.
+/// Offset from cluster time beyond which a clock is considered skewed, in milliseconds. It is half the offset at which
+/// signatures are rejected, so operators are warned first. Healthy clocks differ by less than a second, including
+/// heartbeat delays.
 const FAR_OFF_MS: u64 = SIGNED_WITHIN_MS / 2;
 
-/// How long a clock counts after its last heartbeat. A silent node is down or cut off, and may return with another clock.
+/// How long a clock reading stays valid after the last heartbeat. An unreachable node is down or partitioned, and its
+/// clock may differ when it returns.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a clock must be far off before it is reported as wrong. After a single delayed heartbeat, a clock only seems to be behind.
+/// How long a clock must be skewed before it is reported. A single delayed heartbeat makes a clock appear to be behind.
 const WRONG_FOR: Duration = Duration::from_secs(1);
 
-/// The clocks of the members, as one node hears them.
+/// One node's view of the members' wall clocks.
 #[derive(Clone, Debug, Default)]
 pub struct MajorityClock {
     heard: BTreeMap<MemberId, Reading>,
-    /// The date that was found when the clocks of a majority were last known.
+    /// The last cluster time computed from a majority of readings.
     agreed: Option<Reading>,
-    /// The date that was last returned.
+    /// The last cluster time returned.
     last: Date,
-    /// The members whose clocks are far off the date, and since when.
+    /// Members with skewed clocks, and when the skew was first observed.
     wrong: BTreeMap<MemberId, Moment>,
 }
 
-/// What a clock showed, and when that was by this node's monotonic clock.
+/// A wall-clock reading and the local monotonic time at which it was received.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     shown: Date,
@@ -51,20 +55,21 @@ struct Reading {
 }
 
 impl Reading {
-    /// What the clock shows now, if nobody has set it since.
+    /// Extrapolates the reading to `now`, assuming that the clock has not been adjusted.
     fn at(self, now: Moment) -> Date {
         Date(self.shown.0.saturating_add(now.since(self.at).as_millis() as u64))
     }
 }
 
 impl MajorityClock {
-    /// Notes that a member's clock showed this date. The node's own clock is noted like any other.
+    /// Records a member's wall-clock reading. The local clock is recorded the same way.
     pub fn hear(&mut self, member: MemberId, shown: Date, at: Moment) {
         self.heard.insert(member, Reading { shown, at });
     }
 
-    /// The date now; `None` until the clocks of a majority have been heard since the start. If fewer are heard later, the date follows this
-    /// node's monotonic clock. `ledger` is the date of the last entry that was applied.
+    /// Returns the current cluster time, or `None` if there have not yet been readings from a majority since startup.
+    /// If the majority is lost later, the time advances with the local monotonic clock. `ledger` is the timestamp of
+    /// the last applied entry.
     pub fn date(&mut self, now: Moment, voters: &BTreeSet<MemberId>, ledger: Date) -> Option<Date> {
         self.heard.retain(|_, reading| now.since(reading.at) < HEARD_WITHIN);
         let last = self.last.max(ledger);
@@ -87,8 +92,9 @@ impl MajorityClock {
         Some(date)
     }
 
-    /// The members whose clocks have been far off `date` for a second. Must be called regularly. A wrong clock counts as right again only
-    /// when it is off by half as much. Otherwise a clock at the limit would be reported again and again.
+    /// Returns the members whose clocks have been skewed relative to `date` for a second. Must be called regularly. For
+    /// hysteresis, a skewed clock clears only at half the threshold, so that a borderline clock is not reported
+    /// repeatedly.
     pub fn wrong(&mut self, now: Moment, date: Date) -> Vec<WrongClock> {
         let ahead_ms = |reading: &Reading| reading.at(now).0.checked_signed_diff(date.0).unwrap_or(i64::MAX);
         let bound = |member: &MemberId| if self.wrong.contains_key(member) { FAR_OFF_MS / 2 } else { FAR_OFF_MS };

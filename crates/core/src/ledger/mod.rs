@@ -1,8 +1,11 @@
-//! The replicated state of the cluster. For each log entry, `advance(stamp, date)` is called once, then `apply(commit, write) -> answer`
-//! for each write of the entry. The ledger has no clock (the leader stamps the entries), no randomness, and only ordered maps. So every
-//! node that applies the same entries holds the same bytes.
+//! The ledger: the cluster's replicated state machine.
 //!
-//! Users, images, letters and keys each have a table and commands of their own. So no key-value command can change a user or an image.
+//! For each log entry, [`Ledger::advance`] is called once, followed by [`Ledger::apply`] for each write in the entry.
+//! The ledger is deterministic: it has no clock (the leader timestamps the entries), no randomness and only ordered
+//! maps. Nodes that apply the same entries hold byte-identical state.
+//!
+//! Users, images, inbox items and keys have separate tables and commands, so key-value commands cannot modify users or
+//! images.
 
 mod blobs;
 mod clock;
@@ -56,48 +59,49 @@ use image_cloud_base::protocol::user::{Date, InvitationId, Signed, User};
 
 use self::users::Users;
 
-/// About how many bytes a key takes in addition to itself and its value: its revisions, and its place in the maps.
+/// Approximate per-key overhead in bytes: the revisions and the map nodes.
 const BESIDE_A_KEY: u64 = 128;
 
-/// How many revisions [`Ledger::skip_lost_revisions`] skips if the clock is wrong. The fastest cluster does not make more in a year.
+/// Number of revisions that [`Ledger::skip_lost_revisions`] skips if the clock is wrong. Exceeds what the fastest
+/// cluster produces in a year.
 const SKIPPED_REVISIONS: u64 = 1 << 40;
 
-/// More revisions than a cluster ever makes in a millisecond. The milliseconds since 1970, multiplied by this number, remain an integer
-/// that JSON represents exactly for two more centuries.
+/// Upper bound on the revisions that a cluster produces per millisecond. Unix time in milliseconds multiplied by this
+/// value stays exactly representable in JSON for another two centuries.
 const REVISIONS_PER_MS: u64 = 1000;
 
-/// The ledger's state. A clone copies pointers only, so that a snapshot can be written while commands go on.
+/// The replicated state. Clones are cheap, so a snapshot can be written while commands continue to be applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     revision: u64,
     stamp: Stamp,
-    /// The latest date of any entry. The expiry of images and letters is compared with this date, which never goes back. So an expired
-    /// image stays closed, whichever node leads.
+    /// The highest wall-clock timestamp of any entry. Image and inbox expiry is checked against it. It never decreases,
+    /// so an expired image stays expired across leader changes.
     latest_date: Date,
-    /// The date of the last entry. The dates of signed requests are compared with it. It is earlier than `latest_date` only if a majority
-    /// of the clocks has been ahead.
+    /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than `latest_date`
+    /// only if a majority of clocks was once ahead.
     entry_date: Date,
     table: Table,
     answers: Answers,
-    /// Answers to commands on images that left no trace in the image's record, because they were refused or changed nothing. Views are not
-    /// stored here, because a refused view is decided anew.
+    /// Cached results of image commands that were not added to the image's record, because they were rejected or were
+    /// no-ops. Views are excluded, because a rejected view is reevaluated on retry.
     without_trace: Answers,
     users: Users,
     images: Images,
-    /// Stored separately, at the end of a snapshot: snapshots from before there were letters end without it.
+    /// The inbox table. Serialized separately at the end of a snapshot; snapshots that predate the inbox omit it.
     #[serde(skip)]
     letters: Letters,
-    /// Stored separately, too.
+    /// The share link table. Also serialized separately.
     #[serde(skip)]
     links: Links,
-    /// Stored separately, from level 9.
+    /// Serialized separately, from cluster version 9.
     #[serde(skip)]
     withdrawals: Withdrawals,
 }
 
 impl Ledger {
-    /// Sets the ledger's time to that of the next entry, before the writes of the entry are applied. Removes what has expired by then, and
-    /// old answers. Returns the keys that have expired.
+    /// Advances time to that of the next entry, before its writes are applied, and removes expired state and cached
+    /// results. Returns the keys that expired.
     pub fn advance(&mut self, stamp: Stamp, date: Date) -> Vec<Change> {
         self.stamp = self.stamp.max(stamp);
         self.entry_date = date;
@@ -113,8 +117,8 @@ impl Ledger {
         expired.into_iter().map(|key| Change::Gone { key, revision: self.revision }).collect()
     }
 
-    /// The keys that a write has changed, each once. Must be called right after the write was applied, because it reads their present
-    /// values.
+    /// Returns one change per key that the write modified. Must be called immediately after the write is applied,
+    /// because it reads the current values.
     pub fn changes(&self, write: &Write, answer: &Answer) -> Vec<Change> {
         let Ok(results) = answer.kv() else { return Vec::new() };
         let done = write.operations().iter().zip(results).filter(|(_, result)| result.changes());
@@ -124,8 +128,8 @@ impl Ledger {
         keys.into_iter().map(change).collect()
     }
 
-    /// Applies a write, all of it or nothing. `commit` is its number in the log. A request id that was answered before gets the same answer
-    /// again and changes nothing.
+    /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
+    /// nothing.
     pub fn apply(&mut self, commit: u64, write: &Write) -> Answer {
         let refused = |why| Err(Refused { operation: 0, why });
         let (commit, outcome) = match &write.request {
@@ -168,9 +172,9 @@ impl Ledger {
         answer
     }
 
-    /// If the signature is outdated or the user may not act, the command is refused and nothing is remembered. So the caller may sign the
-    /// same request anew. Any other command is decided once, and a late duplicate gets the stored answer. The exception is a refused view,
-    /// which is decided anew.
+    /// Applies an image command. A rejection for an expired signature or an unauthorized user is not cached, so the
+    /// caller can sign the request again. Every other command is evaluated once, and a delayed duplicate gets the
+    /// cached result, except that a rejected view is reevaluated.
     fn apply_image(&mut self, commit: u64, write: &Write, command: &ImageCommand) -> Answer {
         let revision = self.revision;
         let refused = |why| Answer { commit, revision, outcome: Err(Refused { operation: 0, why }) };
@@ -190,7 +194,7 @@ impl Ledger {
             self.images.apply(&asked, |user| self.users.may_have_rights(user) || self.links.get(user).is_some());
         let leaves_a_trace = match &applied {
             Ok(applied) => applied.leaves_a_trace,
-            // The record already has this id, with the command that it was used for.
+            // The record already holds this ID, with the command that first used it.
             Err(why) => *why == RefusedWhy::IdReused,
         };
         let answer = match applied {
@@ -236,7 +240,8 @@ impl Ledger {
         }
     }
 
-    /// Applies a command on links. Returns the number of the log entry that did it, which is an earlier one for a repeated view.
+    /// Applies a share link command. Also returns the log index at which it took effect, which is an earlier one for a
+    /// retried view.
     fn apply_link(&mut self, commit: u64, write: &Write, command: &LinkCommand) -> Result<(u64, Done), RefusedWhy> {
         let (id, latest_date, entry_date, node) = (write.id, self.latest_date, self.entry_date, command.node);
         let numbered = |number, state| Ok((commit, Done::Letter(LetterDone { letter: Some((number, state)) })));
@@ -244,7 +249,7 @@ impl Ledger {
             let Caller::User(by) = write.caller else { return Err(RefusedWhy::NoSuchLink) };
             let link = self.open_link(by).filter(|link| link.pictures.contains_key(&image));
             let owner = link.ok_or(RefusedWhy::NoSuchLink)?.owner;
-            // Whoever has a link may be a stranger, who must not fill the owner's share for all other readers.
+            // Link holders are untrusted and must not exhaust the owner's quota for all other recipients.
             if self.images.bytes_of(owner) > BYTES_OF_AN_OWNER / 2 && self.images.done_at(image, by, id).is_none() {
                 return Err(RefusedWhy::OwnerIsFull);
             }
@@ -286,7 +291,7 @@ impl Ledger {
                 if more.fold(kept, |sum, file| sum.saturating_add(file.bytes)) > *most_bytes {
                     return Err(RefusedWhy::TooMuchKept { most_bytes: *most_bytes });
                 }
-                // All pictures get their views, or none. A copy of the table costs little.
+                // Grant the views atomically, on a cheap clone of the table.
                 let mut images = self.images.clone();
                 for (_, image, terms) in &link.pictures {
                     let action = ImageAction::SetQuota { user: link.id, left: link.views };
@@ -311,7 +316,7 @@ impl Ledger {
                         self.links.remove(id);
                         files.into_iter().for_each(|file| self.record_withdrawal(by, file));
                     }
-                    // A repeated request finds nothing.
+                    // A retry finds the link already removed.
                     None if *number < self.letters.next_number() && self.letters.of_user(by, *number).is_none() => {}
                     None => return Err(RefusedWhy::NoSuchLetter),
                 }
@@ -321,7 +326,7 @@ impl Ledger {
         }
     }
 
-    /// The link with this id, if it works: it has not ended, and its owner may share pictures.
+    /// Returns the share link with this ID if it has not expired and its owner is still allowed to share.
     pub fn open_link(&self, id: UserId) -> Option<&OpenLink> {
         let link = self.links.get(id)?;
         (link.until > self.latest_date && self.users.may_have_rights(link.owner)).then_some(link)
@@ -335,19 +340,19 @@ impl Ledger {
         &self.users.resets
     }
 
-    /// The same ledger with these resets of users, which a snapshot stores separately.
+    /// Attaches the key resets, which a snapshot stores separately.
     pub fn with_resets(mut self, resets: Resets) -> Ledger {
         self.users.resets = resets;
         self
     }
 
-    /// Whether an administrator lets the user with this name register with new keys.
+    /// Whether an administrator has allowed the named user to register with new keys.
     pub fn may_have_new_keys(&self, name: &str) -> bool {
         let user = self.users.named(name);
         user.is_some_and(|user| self.users.may_have_new_keys(user.id, self.entry_date))
     }
 
-    /// The same ledger with these links, which a snapshot stores separately.
+    /// Attaches the share links, which a snapshot stores separately.
     pub fn with_links(self, links: Links) -> Ledger {
         Ledger { links, ..self }
     }
@@ -356,7 +361,7 @@ impl Ledger {
         &self.withdrawals
     }
 
-    /// The same ledger with these withdrawals, which a snapshot stores separately.
+    /// Attaches the withdrawals, which a snapshot stores separately.
     pub fn with_withdrawals(self, withdrawals: Withdrawals) -> Ledger {
         Ledger { withdrawals, ..self }
     }
@@ -365,31 +370,33 @@ impl Ledger {
         &self.letters
     }
 
-    /// The same ledger with these letters, which a snapshot stores separately.
+    /// Attaches the inbox table, which a snapshot stores separately.
     pub fn with_letters(self, letters: Letters) -> Ledger {
         Ledger { letters, ..self }
     }
 
-    /// The files that the nodes are to keep. Those of expelled owners are not among them.
+    /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
     pub fn kept_files(&self) -> BTreeSet<KeptFile> {
         let may_share = |owner| self.users.may_have_rights(owner);
         let files = self.letters.kept().files().iter().chain(self.links.files().iter());
         files.filter(|(owner, _)| may_share(*owner)).map(|(_, file)| file).collect()
     }
 
-    /// The kept file of an offer that this user has written or received, or the list of a link of this user.
+    /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
+    /// links.
     pub fn kept_file(&self, user: UserId, number: u64) -> Option<KeptFile> {
         let written = self.letters.of_user(user, number).filter(|written| self.users.may_have_rights(written.from));
         let offered = written.and_then(|_| self.letters.kept().offer(number)).map(|offer| offer.file);
         offered.or_else(|| Some(self.links.get(self.links.numbered(user, number)?)?.list))
     }
 
-    /// The value of a key.
+    /// Returns the entry for `key`, unless it is missing or expired.
     pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
         self.table.get(key, self.stamp)
     }
 
-    /// The keys that begin with `prefix` and follow `after`, in order: at most `limit` of them, and at most [`PAGE_LIMIT`] bytes.
+    /// Lists the keys with `prefix` in order, starting after `after`. A page holds at most `limit` keys and
+    /// [`PAGE_LIMIT`] bytes.
     pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Page {
         self.table.list(prefix, after, limit, self.stamp)
     }
@@ -398,101 +405,104 @@ impl Ledger {
         self.users.get(id)
     }
 
-    /// Whether this invitation is still open at the date of the last entry.
+    /// Whether the invitation is still valid as of the last entry.
     pub fn is_invited(&self, invitation: InvitationId) -> bool {
         self.users.is_invited(invitation, self.entry_date)
     }
 
-    /// The user of that name.
+    /// Looks up a user by name.
     pub fn user_named(&self, name: &str) -> Option<User> {
         self.users.named(name)
     }
 
-    /// Users in the order of their ids, from the first one after `after`.
+    /// Lists users in ID order, starting after `after`.
     pub fn users(&self, after: Option<UserId>, limit: usize) -> Vec<User> {
         self.users.list(after, limit)
     }
 
-    /// The rights to an image, for a user who has its wrap. They come from the image's record, or from the wrap if there is no record yet.
+    /// Returns an image's rights for a user who holds its wrap, from the record if there is one and otherwise from the
+    /// wrap.
     ///
     /// # Errors
-    /// [`RefusedWhy::NoRight`], [`RefusedWhy::Expired`].
+    /// Returns [`RefusedWhy::NoRight`] if the user has no right to the image, or [`RefusedWhy::Expired`] if there is no
+    /// record and the wrap has expired.
     pub fn look(&self, image: ImageId, terms: &WrapTerms, by: UserId) -> Result<ImageRecord, RefusedWhy> {
         self.images.look(image, terms, by, self.latest_date)
     }
 
-    /// Whether an image's owner has taken back a user's right to it.
+    /// Whether the image's owner has revoked the user's right to it.
     pub fn is_revoked(&self, image: ImageId, user: UserId) -> bool {
         self.images.is_revoked(image, user)
     }
 
-    /// Whether the image has a record. Without one, only the wrap says who may open it.
+    /// Whether the image has a record. Without one, the wrap alone determines access.
     pub fn has_image(&self, image: ImageId) -> bool {
         self.images.has(image)
     }
 
-    /// The record of an image: its present rights, which replace those in the wrap.
+    /// Returns an image's record, whose rights supersede those in the wrap.
     pub fn image(&self, image: ImageId) -> Option<ImageRecord> {
         self.images.get(image)
     }
 
-    /// The images of an owner that have records, in the order of their ids, from the first one after `after`.
+    /// Lists an owner's image records in ID order, starting after `after`.
     pub fn images_of(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRecord)> {
         self.images.owned_by(owner, after, limit)
     }
 
-    /// Entries of an image's audit chain, from the first one after number `after`.
+    /// Lists an image's audit entries, starting after entry number `after`.
     pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<AuditEntry> {
         self.images.audit(image, after, limit)
     }
 
-    /// The revision of the key-value table. It grows with every command that changes the table.
+    /// The revision of the key-value table. Incremented by every command that modifies the table.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Skips all revisions that lost later states of this ledger may have had, for example after a backup was restored. Otherwise a watcher
-    /// would miss new changes, and a write that requires a certain revision could meet another value with the same number. `unix_ms` is the
-    /// time in milliseconds since 1970. It gives different revisions to two ledgers that continue from the same state at different times.
+    /// Skips past any revision that a lost later state of this ledger may have used, e.g. after restoring a backup.
+    /// Otherwise watchers would miss new changes, and a compare-and-swap could match a different value with the same
+    /// revision. `unix_ms`, the Unix time in milliseconds, gives distinct revisions to ledgers restored from the same
+    /// state at different times.
     pub fn skip_lost_revisions(&mut self, unix_ms: u64) {
         let by_time = unix_ms * REVISIONS_PER_MS;
         self.revision = if by_time > self.revision { by_time } else { self.revision + SKIPPED_REVISIONS };
     }
 
-    /// How many users, images and keys the ledger holds.
+    /// Returns the number of users, images and keys.
     pub fn amount(&self) -> Amount {
         let [users, images, keys] = [self.users.len(), self.images.len(), self.table.len()].map(|number| number as u64);
         Amount { users, images, keys }
     }
 
-    /// The stamp of the last entry. Spans of time are measured by it.
+    /// The ledger time of the last entry, used to measure durations.
     pub fn stamp(&self) -> Stamp {
         self.stamp
     }
 
-    /// The date of the last entry.
+    /// The wall-clock timestamp of the last entry.
     pub fn date(&self) -> Date {
         self.entry_date
     }
 
-    /// Bytes of all keys and values.
+    /// Total size of all keys and values, in bytes.
     #[cfg(test)]
     pub fn size_bytes(&self) -> u64 {
         self.table.size_bytes()
     }
 
-    /// About how many bytes all tables take.
+    /// Approximate size of all tables, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
         let rights = self.users.footprint_bytes() + self.images.footprint_bytes() + self.letters.footprint_bytes();
         let rights = rights + self.links.footprint_bytes();
         self.table.footprint_bytes(BESIDE_A_KEY) + rights
     }
 
-    /// Whether this write may be applied to a ledger that is to hold no more than `limit` bytes. A full ledger still takes writes that only
-    /// delete, and repeated writes, whose answers it has.
+    /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions
+    /// and duplicates of applied writes.
     pub fn has_room(&self, write: &Write, limit: u64) -> bool {
         let fits = self.footprint_bytes() + write.size_bytes() as u64 <= limit;
-        // Taking a right away needs room only if the image has no record yet, because the command must then make one.
+        // Removing a right needs space only if the image has no record yet, because the command must then create one.
         let only_takes_away = match &write.request {
             Request::Image(command) => command.action.only_takes_away() && self.images.has(command.image),
             _ => write.is_welcome_when_full(),
@@ -500,7 +510,7 @@ impl Ledger {
         fits || only_takes_away || self.has_answered(write)
     }
 
-    /// Whether the answer to this write is known already, so that applying it again changes nothing.
+    /// Whether the write's result is already known, so that applying it changes nothing.
     pub fn has_answered(&self, write: &Write) -> bool {
         match &write.request {
             Request::Kv(operations) => {
@@ -518,32 +528,32 @@ impl Ledger {
         }
     }
 
-    /// How many answers are stored for repeated request ids.
+    /// Number of results cached for deduplication.
     pub fn answers(&self) -> usize {
         self.answers.len() + self.without_trace.len()
     }
 
-    /// About how many bytes the answers to key-value writes take.
+    /// Approximate size of the cached key-value results, in bytes.
     pub fn answers_bytes(&self) -> u64 {
         self.answers.size_bytes()
     }
 
-    /// About how many bytes `without_trace` takes: the answers to commands on images that left no trace in a record.
+    /// Approximate size of the cached results of unrecorded image commands, in bytes.
     pub fn without_trace_bytes(&self) -> u64 {
         self.without_trace.size_bytes()
     }
 
-    /// Whether anything waits for the ledger's time to pass: keys that expire, or answers that will be forgotten.
+    /// Whether any key or cached result is waiting to expire.
     pub fn waits_for_time(&self) -> bool {
         self.table.expires() || self.answers() > 0
     }
 
-    /// Whether keys are due by `now`. Only a command can let them expire.
+    /// Whether any key has expired by `now`. Removing it requires a log entry.
     pub fn is_due(&self, now: Stamp) -> bool {
         self.table.is_due(now)
     }
 
-    /// Whether records of images may be removed by `now`. Only a command can remove them.
+    /// Whether any image record has expired by `now`. Removing it requires a log entry.
     pub fn has_images_due(&self, now: Date) -> bool {
         self.images.is_due(now)
     }

@@ -1,4 +1,4 @@
-//! Tests of the tables of users and images: exactly the granted views can be spent, and nobody opens an image without a right.
+//! User and image table tests: exactly the granted views can be spent, and no image can be opened without a right.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What every clock shows at the start.
+/// The initial wall-clock time.
 const NOW: u64 = 1_700_000_000_000;
 const IMAGE: ImageId = ImageId([9; 32]);
 
@@ -40,7 +40,7 @@ struct World {
 }
 
 impl World {
-    /// Alice has sealed for bob (3 views) and carol (1).
+    /// Sets up an image that Alice sealed with 3 views for Bob and 1 for Carol.
     fn new(expires: Option<u64>) -> World {
         let rights = BTreeMap::from([(user(BOB), 3), (user(CAROL), 1)]);
         let expires = expires.map(Date);
@@ -103,7 +103,7 @@ impl World {
         self.ledger.image(IMAGE).unwrap().rights[&user(who)].left
     }
 
-    /// Checks that every link follows from the one before, and that no view was made up or lost.
+    /// Asserts that the audit hash chain is intact and that views are conserved.
     fn check(&self) {
         let Some(record) = self.ledger.image(IMAGE) else { return };
         for (user, right) in &record.rights {
@@ -210,7 +210,7 @@ fn refused_commands_leave_no_record() {
     assert_eq!(world.ledger.images, before.images);
 }
 
-/// Repeating a command does not fill the ledger. In a full ledger, rights can still be taken away.
+/// Repeating a command does not grow the ledger. A full ledger still allows rights to be removed.
 #[test]
 fn commands_without_effect_leave_no_trace() {
     let mut world = World::new(None);
@@ -233,7 +233,8 @@ fn commands_without_effect_leave_no_trace() {
     assert!(!world.ledger.has_room(&world.write(ALICE, 4, ImageAction::Expire { at: Some(Date(1)) }), 0));
 }
 
-/// The leader's clock was 70 years ahead. What expired by it stays expired, but new entries get the date of their own leader.
+/// A previous leader's clock was 70 years ahead. Anything that expired then stays expired, but new entries use the
+/// current leader's timestamp.
 #[test]
 fn a_lease_and_its_audit_entry_have_the_date_of_their_log_entry() {
     let mut world = World::new(None);
@@ -288,7 +289,7 @@ fn rights_and_views_have_limits() {
     );
 }
 
-/// Spent views must not come back when the record is removed, even if the owner had changed the expiry.
+/// Removing the record must not restore spent views, even if the owner changed the expiry.
 #[test]
 fn an_expired_image_stays_closed_after_its_record_is_gone() {
     let mut world = World::new(Some(NOW + 1_000_000));
@@ -343,7 +344,7 @@ fn a_lease_costs_its_views_at_once_and_is_returnable_only_if_the_owner_allows_it
     world.check();
 }
 
-/// Leased views that come back after the owner has revoked the right do not open it again.
+/// Returning leased views after a revocation does not restore access.
 #[test]
 fn views_returned_to_a_revoked_right_count_as_revoked() {
     let mut world = World::new(None);
@@ -357,7 +358,7 @@ fn views_returned_to_a_revoked_right_count_as_revoked() {
     world.check();
 }
 
-/// The client was told that a command changed nothing, or was refused. A late copy of that command must not take effect.
+/// Once a command has been reported as a no-op or rejected, a delayed duplicate must not take effect.
 #[test]
 fn a_late_copy_of_a_command_that_left_no_trace_does_nothing() {
     let mut world = World::new(None);
@@ -372,7 +373,7 @@ fn a_late_copy_of_a_command_that_left_no_trace_does_nothing() {
     assert_eq!(world.ask_as(BOB, 2, lease), Err(RefusedWhy::NotSoMany { left: 3 }));
     assert_eq!(world.ask_as(BOB, 2, ImageAction::Burn), Err(RefusedWhy::IdReused));
     assert_eq!(world.left(BOB), 7);
-    // Only a refused view is decided anew. Other answers are stored for as long as the signature may be valid.
+    // Only a rejected view is reevaluated. Other results are cached for as long as the signature can be valid.
     assert_eq!(world.ask_as(MALLORY, 3, ImageAction::View), Err(RefusedWhy::NoRight));
     assert!(world.ask(ALICE, ImageAction::Grant { user: user(MALLORY), views: 1 }).is_ok());
     assert!(world.ask_as(MALLORY, 3, ImageAction::View).is_ok());
@@ -387,7 +388,7 @@ fn a_late_copy_of_a_command_that_left_no_trace_does_nothing() {
     world.check();
 }
 
-/// A lease that is returned costs no view. Without a limit, a user could make the record grow, and slow down every command on it.
+/// A returned lease costs no views. Without a limit, a user could inflate the record and slow down every command on it.
 #[test]
 fn a_user_can_return_leases_only_64_times() {
     let mut world = World::new(None);
@@ -412,7 +413,7 @@ fn a_user_can_return_leases_only_64_times() {
     world.check();
 }
 
-/// Two users may use the same request id. What one of them returns must not count for the other's lease.
+/// Two users may use the same request ID. One user's returns must not count against the other's lease.
 #[test]
 fn leases_of_two_users_under_one_id_are_separate() {
     let mut world = World::new(None);
@@ -428,7 +429,7 @@ fn leases_of_two_users_under_one_id_are_separate() {
     world.check();
 }
 
-/// The records of one owner may fill that owner's share, and take nothing from anybody else's.
+/// An owner who exhausts their quota does not affect other owners.
 #[test]
 fn an_owner_can_fill_only_the_share_of_one_owner() {
     let mut world = World::new(None);
@@ -447,8 +448,8 @@ fn an_owner_can_fill_only_the_share_of_one_owner() {
     assert!(world.outcome(&write).is_ok(), "another owner's share is free");
 }
 
-/// A node that has seen the record leaves the terms out. If the record is gone, the command must not make a new one, and strangers must not
-/// learn that there was one.
+/// A node that has seen the record omits the terms. If the record was removed, the command must neither recreate it nor
+/// reveal that it existed.
 #[test]
 fn a_command_without_terms_needs_a_record() {
     let mut world = World::new(None);
@@ -463,7 +464,7 @@ fn a_command_without_terms_needs_a_record() {
     world.check();
 }
 
-/// In a full ledger a right can be taken away, but not if a record must be made for that.
+/// A full ledger allows a revocation, unless it would have to create a record.
 #[test]
 fn a_full_ledger_takes_rights_away_and_makes_no_records() {
     let mut world = World::new(None);
@@ -552,8 +553,8 @@ fn action() -> impl Strategy<Value = ImageAction> {
 }
 
 proptest! {
-    /// Any commands, in any order, with repeated ids: no view is made up or lost, every link is right, and exactly the views that were
-    /// answered are recorded as spent.
+    /// For any sequence of commands, including duplicate IDs, views are conserved, the audit chain is intact, and
+    /// exactly the successful views are recorded as spent.
     #[test]
     fn views_are_conserved(asked in prop::collection::vec((ALICE..=MALLORY, 0_u128..20, action(), 0_u64..5), 1..80)) {
         let mut world = World::new(Some(NOW + 150));

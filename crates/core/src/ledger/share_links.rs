@@ -1,7 +1,7 @@
-//! The table of links. Rights and views are those of the table of images, where the id of a link stands in the place of a user.
+//! The share link table. Rights and view counts are stored in the image table, with the link's ID acting as a user ID.
 //!
-//! A link is over with its date, when its owner takes it back, or when the owner is expelled. It is looked for before the memory of request
-//! ids, so from then on even a view that was spent opens nothing.
+//! A link stops working when it expires, when its owner revokes it, or when the owner is expelled. The link is looked
+//! up before request deduplication, so from then on even a retry of an already spent view fails.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +15,22 @@ use serde::{Deserialize, Serialize};
 use super::blobs::KeptFiles;
 use super::snapshot_serde;
 
-/// About how many bytes a link takes, without its pictures and its note.
+/// Approximate size of a link, excluding its images and note.
 const LINK_BYTES: u64 = 640;
-/// About how many bytes a picture of a link takes.
+/// Approximate size of one image entry in a link.
 const PICTURE_BYTES: u64 = 192;
-/// The most links that one log entry removes, so that no entry takes long. The next entries remove the others.
+/// Maximum number of links removed per log entry, to bound apply latency. Later entries remove the rest.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
 
-/// The table. Its maps are persistent data structures: a clone shares all data that does not change afterwards.
+/// Share links and their derived indexes. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredLinks")]
 pub struct Links {
     links: OrdMap<UserId, OpenLink>,
-    /// The links of each owner, by number.
+    /// Index of links by owner and number.
     #[serde(skip_serializing)]
     owned: OrdMap<(UserId, u64), UserId>,
-    /// When each link ends.
+    /// Expiry index.
     #[serde(skip_serializing)]
     due: OrdSet<(Date, UserId)>,
     #[serde(skip_serializing)]
@@ -39,7 +39,7 @@ pub struct Links {
     footprint_bytes: u64,
 }
 
-/// The table in the form that it has in a snapshot.
+/// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
 struct StoredLinks {
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
@@ -54,21 +54,21 @@ impl From<StoredLinks> for Links {
     }
 }
 
-/// A link that works.
+/// An active share link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenLink {
-    /// Its number among the letters.
+    /// The link's number, from the same sequence as inbox items.
     pub number: u64,
     pub owner: UserId,
     pub at: Date,
     pub until: Date,
-    /// The encrypted list.
+    /// The blob that holds the encrypted image list.
     pub list: KeptFile,
-    /// The kept file of each picture.
+    /// The blob of each image.
     pub pictures: BTreeMap<ImageId, KeptFile>,
-    /// The secret and whom it is for, encrypted to the owner.
+    /// The link's secret and intended recipient, encrypted to the owner.
     pub note: Vec<u8>,
-    /// The request that made it, or the last one that added pictures.
+    /// The request that created the link or last added images to it.
     pub made_by: RequestId,
 }
 
@@ -78,7 +78,7 @@ impl OpenLink {
         OpenLink { number, owner, at, until: link.until, list: link.list, pictures, note: link.note.clone(), made_by }
     }
 
-    /// The same link with more pictures, and a new list of all of them.
+    /// Returns a copy of the link with additional images and an updated image list.
     pub(super) fn grown(&self, made_by: RequestId, more: &NewLink) -> OpenLink {
         let mut grown = OpenLink { list: more.list, note: more.note.clone(), made_by, ..self.clone() };
         grown.pictures.extend(more.pictures.iter().map(|(file, image, _)| (*image, *file)));
@@ -89,7 +89,7 @@ impl OpenLink {
         self.pictures.values().copied().chain([self.list])
     }
 
-    /// The kept file with this hash, if it belongs to the link.
+    /// Returns the blob with this hash, if the link references it.
     pub fn file(&self, hash: FileHash) -> Option<KeptFile> {
         self.files().find(|file| file.hash == hash)
     }
@@ -116,7 +116,7 @@ impl Links {
         self.footprint_bytes -= link.footprint_bytes();
     }
 
-    /// Removes the links that are over by this date, up to a limit.
+    /// Removes expired links, up to a limit.
     pub(super) fn forget(&mut self, latest_date: Date) {
         for _ in 0..FORGOTTEN_AT_ONCE {
             let Some((_, id)) = self.due.get_min().copied().filter(|(until, _)| *until <= latest_date) else { break };
@@ -124,18 +124,17 @@ impl Links {
         }
     }
 
-    /// The link with this id.
     pub fn get(&self, id: UserId) -> Option<&OpenLink> {
         self.links.get(&id)
     }
 
-    /// The links of an owner, the oldest first.
+    /// Lists an owner's links, oldest first.
     pub fn owned_by(&self, owner: UserId) -> impl Iterator<Item = (UserId, &OpenLink)> {
         let ids = self.owned.range((owner, 0)..=(owner, u64::MAX)).map(|(_, id)| *id);
         ids.filter_map(|id| Some((id, self.links.get(&id)?)))
     }
 
-    /// The id of the owner's link with this number.
+    /// Returns the ID of the owner's link with this number.
     pub(super) fn numbered(&self, owner: UserId, number: u64) -> Option<UserId> {
         self.owned.get(&(owner, number)).copied()
     }

@@ -1,5 +1,5 @@
-//! Reads the ledger's tables from a snapshot, element by element. The maps' own `Deserialize` reserves memory for as many elements as the
-//! snapshot claims to have, so a damaged length could take all memory.
+//! Snapshot deserializers that read the ledger's collections element by element. The collections' own `Deserialize`
+//! impls preallocate based on the length prefix, so a corrupt length could exhaust memory.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet, Vector};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// Reads bytes that are borrowed from the input, and copies them once.
+/// Deserializes borrowed bytes with a single copy.
 pub(super) fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     struct Read;
     impl Visitor<'_> for Read {
@@ -27,11 +27,11 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Erro
     from.deserialize_bytes(Read)
 }
 
-/// A key of the table.
+/// A key in the key-value table.
 #[derive(Deserialize)]
 pub(super) struct Key(#[serde(deserialize_with = "bytes")] Bytes);
 
-/// A key that expires, with the time when it does.
+/// An entry in the expiry index: expiry time and key.
 #[derive(Deserialize)]
 pub(super) struct DueKey(Stamp, #[serde(deserialize_with = "bytes")] Bytes);
 
@@ -47,7 +47,7 @@ impl From<DueKey> for (Stamp, Bytes) {
     }
 }
 
-/// Reads a map element by element. Its keys are read as `R` and converted.
+/// Deserializes a map element by element. Keys are read as `R` and converted.
 pub(super) fn map<'de, R, D, K, V>(from: D) -> Result<OrdMap<K, V>, D::Error>
 where
     R: Deserialize<'de> + Into<K>,
@@ -79,7 +79,7 @@ where
     from.deserialize_map(Read(PhantomData::<(R, K, V)>))
 }
 
-/// Reads a set element by element. The elements are read as `R` and converted.
+/// Deserializes a set element by element. Elements are read as `R` and converted.
 pub(super) fn set<'de, R, D, K>(from: D) -> Result<OrdSet<K>, D::Error>
 where
     R: Deserialize<'de> + Into<K>,
@@ -105,7 +105,7 @@ where
     from.deserialize_seq(Read(PhantomData::<(R, K)>))
 }
 
-/// Reads a vector element by element.
+/// Deserializes a vector element by element.
 pub(super) fn vector<'de, D, T>(from: D) -> Result<Vector<T>, D::Error>
 where
     D: Deserializer<'de>,

@@ -1,4 +1,4 @@
-//! Tests of the key-value table and of the stored answers.
+//! Tests for the key-value table and request deduplication.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ fn add(key: &str, by: i64, floor: Option<i64>) -> KvOperation {
     KvOperation::Add { key: bytes(key), by, floor }
 }
 
-/// A ledger and its log: each write has an id and a commit number of its own.
+/// A ledger that assigns each write a fresh request ID and log index.
 #[derive(Default)]
 struct Log {
     ledger: Ledger,
@@ -139,7 +139,7 @@ fn a_repeated_id_gets_the_first_answer_or_is_refused_for_other_content() {
     assert_eq!(log.write_as(id, vec![add("n", -1, Some(0))]), first, "also from a snapshot");
 }
 
-/// The condition may hold by the time the request is repeated. The client must get its first answer all the same.
+/// The precondition may hold by the time of the retry, but the client must still get the original result.
 #[test]
 fn a_refusal_is_stored_like_any_answer() {
     let mut log = Log::default();
@@ -164,7 +164,8 @@ fn answers_are_forgotten_after_their_time_but_not_before() {
     assert_eq!(log.ledger.answers(), 0);
 }
 
-/// Only the latest answers are in a map, the others are in runs. Each must be found, in the ledger and in one that a snapshot restored.
+/// The newest results are in the memtable and the rest are in runs. All must be retrievable, both before and after a
+/// snapshot restore.
 #[test]
 fn answers_of_every_age_are_found_and_a_snapshot_restores_the_same_state() {
     let mut log = Log::default();
@@ -173,7 +174,7 @@ fn answers_of_every_age_are_found_and_a_snapshot_restores_the_same_state() {
         log.ledger.advance(Stamp(1_000 + second * 1_000), Date(0));
         for number in 0..20u64 {
             let mut id = [0; 16];
-            // The ids are in another order than the requests.
+            // Scramble the IDs so that their order differs from the request order.
             id[..8].copy_from_slice(&(second * 20 + number).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
             let value = format!("{second}.{number}");
             answered.push((RequestId(id), value.clone(), log.write_as(RequestId(id), vec![put("k", &value)])));
@@ -226,7 +227,7 @@ fn many_keys_that_expire_together_are_hidden_at_once_and_removed_in_steps() {
     assert_eq!((log.ledger.size_bytes(), steps), (0, 3));
 }
 
-/// Watchers learn that a key has expired even if somebody deletes it before it is removed.
+/// Watchers are notified of an expiry even if the key is deleted before it is removed.
 #[test]
 fn deleting_an_expired_key_does_not_hide_its_expiry_from_watchers() {
     let mut log = Log::default();
@@ -268,7 +269,7 @@ fn answers_are_counted_in_bytes_until_they_are_forgotten() {
     assert!(!log.ledger.waits_for_time());
 }
 
-/// The maps' own `Deserialize` would reserve memory for as many elements as the length claims.
+/// The maps' own `Deserialize` impls would preallocate based on the length prefix.
 #[test]
 fn a_snapshot_with_a_false_length_takes_no_memory() {
     let mut log = Log::default();
@@ -304,7 +305,7 @@ fn lists_come_in_order_and_in_pages() {
     assert_eq!((page.items.len(), page.more), (1, true), "a page is bounded in bytes, too");
 }
 
-/// Any operation, on one of three keys, so that several operations meet on the same key.
+/// An arbitrary operation on one of only three keys, so that operations often conflict.
 fn operation() -> impl Strategy<Value = KvOperation> {
     let key = prop::sample::select(vec!["a", "b", "c"]);
     let number = -3i64..4;
@@ -318,7 +319,7 @@ fn operation() -> impl Strategy<Value = KvOperation> {
     ]
 }
 
-/// A simple model of the key-value table, without revisions and expiry. Returns `None` if the command is refused.
+/// A reference model of the key-value table, without revisions or expiry. Returns `None` if the command is rejected.
 fn model(store: &BTreeMap<Bytes, i64>, operations: &[KvOperation]) -> Option<BTreeMap<Bytes, i64>> {
     let mut store = store.clone();
     let parse = |value: &Bytes| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
@@ -359,7 +360,7 @@ proptest! {
     }
 }
 
-/// A full ledger takes only writes that delete, and repeated writes, whose answers it has.
+/// A full ledger accepts only pure deletions and retries whose results are cached.
 #[test]
 fn a_full_ledger_has_room_for_deletes_and_repeated_writes() {
     let mut log = Log::default();

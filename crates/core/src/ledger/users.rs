@@ -1,7 +1,7 @@
-//! The table of users. A name belongs to the first user who registers it. Upper and lower case do not differ: `Alice` and `alice` are one
-//! name.
+//! The user table. Names are first come, first served, and case-insensitive: `Alice` and `alice` are the same name.
 //!
-//! The table has only the hash of an invitation, never its secret, because every node stores the log and the snapshots.
+//! The table stores only the hash of an invitation, never its secret, because every node stores the log and the
+//! snapshots.
 
 use image_cloud_base::id::{UserId, UserKeyId};
 use image_cloud_base::protocol::ledger::{Caller, RefusedWhy};
@@ -13,30 +13,30 @@ use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
 
-/// About how many bytes a user takes, without the name.
+/// Approximate size of a user record, excluding the name.
 const USER_BYTES: u64 = 256;
 
-/// The most invitations that may be open at a time.
+/// Maximum number of outstanding invitations.
 const INVITATIONS_LIMIT: usize = 10_000;
 
-/// The table. Its maps are persistent data structures: a clone shares all data that does not change afterwards.
+/// Users and invitations. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredUsers")]
 pub(super) struct Users {
     users: OrdMap<UserId, Entry>,
-    /// The open invitations, with the dates when they expire.
+    /// Outstanding invitations and their expiry times.
     invitations: OrdMap<InvitationId, Date>,
-    /// The owner of each name. The names are in lower case.
+    /// Index of users by lowercase name.
     #[serde(skip_serializing)]
     names: OrdMap<String, UserId>,
     #[serde(skip_serializing)]
     name_bytes: u64,
-    /// A snapshot stores them separately.
+    /// Serialized separately in a snapshot.
     #[serde(skip_serializing)]
     pub resets: Resets,
 }
 
-/// The table in the form that it has in a snapshot.
+/// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
 struct StoredUsers {
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
@@ -68,15 +68,15 @@ impl Entry {
     }
 }
 
-/// The users whom an administrator lets have new keys, or has let.
+/// Pending and completed key resets, authorized by an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resets(#[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")] OrdMap<UserId, Reset>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Reset {
-    /// Until when the name may be registered with new keys.
+    /// Deadline for registering the name with new keys.
     until: Date,
-    /// When that was done last.
+    /// When the keys were last reset.
     done: Option<Date>,
 }
 
@@ -84,15 +84,15 @@ fn fold_case(name: &str) -> String {
     name.to_lowercase()
 }
 
-/// Refuses a signature whose date is too far from that of the entry.
+/// Rejects a signature whose timestamp is too far from the entry's.
 fn check_time(signed: Signed, entry_date: Date) -> Result<(), RefusedWhy> {
     let is_near = signed.at.0.abs_diff(entry_date.0) <= SIGNED_WITHIN_MS;
     if is_near { Ok(()) } else { Err(RefusedWhy::NotOfThisTime { now_unix_ms: entry_date.0 }) }
 }
 
 impl Users {
-    /// Checks that the signature is recent, and was made with the present keys of a user who is not expelled. Returns that user. The node
-    /// that took the request has verified the signature itself.
+    /// Checks that the signature is recent and uses the current keys of a user who is not expelled, and returns that
+    /// user. The node that received the request has already verified the signature itself.
     pub fn check(&self, caller: Caller, signed: Signed, entry_date: Date) -> Result<UserId, RefusedWhy> {
         let Caller::User(user) = caller else { return Err(RefusedWhy::UnknownCaller) };
         let entry = self.users.get(&user).ok_or(RefusedWhy::UnknownCaller)?;
@@ -106,7 +106,7 @@ impl Users {
         Ok(user)
     }
 
-    /// Applies a command. If it was done already, it succeeds and changes nothing.
+    /// Applies a command. A command that was already applied succeeds without effect.
     pub fn apply(
         &mut self,
         caller: Caller,
@@ -127,7 +127,8 @@ impl Users {
                 }
                 Ok(())
             }
-            // Only an administrator may give the other commands. The node that took the request has checked the admin token.
+            // The remaining commands require an administrator. The node that received the request has checked the admin
+            // token.
             _ if caller != Caller::Administrator => Err(RefusedWhy::NotAnAdministrator),
             UserCommand::Invite { invitation, until } => {
                 self.invitations = self
@@ -171,11 +172,11 @@ impl Users {
             return Ok(());
         }
         let owner = owner.copied();
-        // A repeated request finds that its keys are those of the name already.
+        // On a retry, the name already has these keys.
         if owner.and_then(|owner| self.users.get(&owner)).is_some_and(|entry| entry.key == keys.id()) {
             return Ok(());
         }
-        // Check the invitation before the name: strangers must not learn which names are taken.
+        // Check the invitation first, so that uninvited callers cannot probe for names.
         if let Admission::Invited(invitation) = admission
             && !self.is_invited(invitation, entry_date)
         {
@@ -190,7 +191,7 @@ impl Users {
             self.invitations.remove(&invitation);
         }
         if let Some(owner) = owner {
-            // The user stays the same, with all rights.
+            // The user keeps their ID and all rights.
             if let Some(entry) = self.users.get_mut(&owner) {
                 (entry.keys, entry.key) = (keys, keys.id());
             }
@@ -203,17 +204,17 @@ impl Users {
         Ok(())
     }
 
-    /// Whether an administrator lets this user register with new keys.
+    /// Whether an administrator has allowed this user to register with new keys.
     pub fn may_have_new_keys(&self, user: UserId, entry_date: Date) -> bool {
         self.resets.0.get(&user).is_some_and(|reset| reset.until > entry_date)
     }
 
-    /// Whether the invitation is open.
+    /// Whether the invitation is unused and has not expired.
     pub fn is_invited(&self, invitation: InvitationId, entry_date: Date) -> bool {
         self.invitations.get(&invitation).is_some_and(|until| *until > entry_date)
     }
 
-    /// Whether this user may be given rights to images.
+    /// Whether this user can be granted rights to images.
     pub fn may_have_rights(&self, user: UserId) -> bool {
         self.users.get(&user).is_some_and(|entry| !entry.is_expelled)
     }
@@ -226,7 +227,7 @@ impl Users {
         self.get(*self.names.get(&fold_case(name))?)
     }
 
-    /// Users in the order of their ids, from the first one after `after`.
+    /// Lists users in ID order, starting after `after`.
     pub fn list(&self, after: Option<UserId>, limit: usize) -> Vec<User> {
         use std::ops::Bound::{Excluded, Unbounded};
         let range = self.users.range((after.map_or(Unbounded, Excluded), Unbounded));
@@ -237,7 +238,7 @@ impl Users {
         self.users.len()
     }
 
-    /// About how many bytes the table takes.
+    /// Approximate size of the table, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
         2 * self.name_bytes + USER_BYTES * self.users.len() as u64 + 64 * self.invitations.len() as u64
     }

@@ -1,10 +1,11 @@
-//! Which nodes may connect to the node port, and in the name of which member they may send Raft requests there.
+//! Admission control for the peer port: which nodes may connect, and on behalf of which member they may send Raft
+//! requests.
 //!
-//! Raft itself authenticates nobody, and an append with a high enough term may delete log entries that a majority has stored. So the sender
-//! that a request names must be the node in the certificate of the connection.
+//! Raft has no authentication, and an append with a high enough term can truncate entries that a majority has stored.
+//! The sender named in a request must therefore match the connection's certificate.
 //!
-//! A removed node stops only when it is told that it was removed. It does not conclude that from silence, or from a node that lags behind
-//! and calls it unknown.
+//! A removed node shuts down only when it is explicitly notified of its removal. It does not infer removal from
+//! timeouts, or from a lagging node that reports it as unknown.
 
 use std::collections::BTreeMap;
 
@@ -15,45 +16,47 @@ use thiserror::Error;
 
 use super::Membership;
 
-/// How much of the log the members have confirmed to this node while it leads. They had these entries on disk when they confirmed them.
+/// The log positions that members have acknowledged to this leader. Acknowledged entries were durable on the member's
+/// disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Confirmed {
-    /// The term in which this node leads.
+    /// The term in which this node is leader.
     pub term: Term,
-    /// The last entry that each member has confirmed; empty if this node does not lead.
+    /// The last entry acknowledged by each member. Empty if this node is not the leader.
     pub logs: BTreeMap<MemberId, LogPosition>,
 }
 
 impl Confirmed {
-    /// Refuses a member whose log ends before the entry that it has confirmed. Its data is an older copy, in which entries and votes are
-    /// missing that majorities relied on.
+    /// Rejects a member whose log ends before an entry that it acknowledged. Its data is a stale copy that lacks
+    /// entries and votes on which quorums relied.
     ///
-    /// A healthy member is never refused, because of the order of the steps. The leader reads what was confirmed *before* the connection is
-    /// secured, and the member reads the end of its log *after* that. So the member still has all that it had confirmed, unless a leader of
-    /// a later term has cut off its log since. In that case the member knows the later term.
+    /// The order of reads rules out false positives. The leader reads the acknowledged positions *before* the TLS
+    /// handshake, and the member reads its last log position *after* it. A healthy member therefore has everything it
+    /// acknowledged, unless a leader of a later term has since truncated its log, in which case the member reports that
+    /// later term.
     pub fn refusal(&self, member: MemberId, term: Term, has: LogPosition) -> Option<Refusal> {
         let had = *self.logs.get(&member)?;
         (term <= self.term && has < had).then_some(Refusal::OldCopy { caller: member, has, had })
     }
 }
 
-/// What this node knows when a caller connects to its node port.
+/// The local state used to admit or reject a connection to the peer port.
 #[derive(Clone, Copy, Debug)]
 pub struct Here<'a> {
     /// This node.
     pub me: MemberId,
-    /// Every configured node; empty for a node that is to join.
+    /// All configured nodes. Empty for a joining node.
     pub nodes: &'a [NodeId],
-    /// The membership as this node knows it.
+    /// The locally known membership.
     pub membership: &'a Membership,
-    /// What members had confirmed to this node before the caller's connection was secured.
+    /// The positions acknowledged to this node before the caller's TLS handshake.
     pub confirmed: &'a Confirmed,
-    /// Set if this node itself has an older copy of its data. It then refuses all callers.
+    /// Set if this node's own data is stale, in which case it rejects all callers.
     pub old_copy: Option<OldCopy>,
 }
 
 impl Here<'_> {
-    /// Why a caller with the certificate of node `certified` is refused; `None` if it is let in.
+    /// Returns the reason to reject a caller whose certificate belongs to node `certified`, or `None` to admit it.
     pub fn refusal(&self, hello: &Hello, certified: NodeId) -> Option<Refusal> {
         let Here { me, nodes, membership, confirmed, old_copy } = *self;
         let caller = hello.member;
@@ -61,7 +64,7 @@ impl Here<'_> {
         if caller.node != certified {
             return Some(Refusal::NotCertified { claimed: caller.node, certified });
         }
-        // While this node is replaced, its other incarnation is a member too, and may call.
+        // While this node is being replaced, its other incarnation is also a member and may connect.
         if caller == me || (membership.is_empty() && caller.node == me.node && !is_for_newcomers(hello.purpose)) {
             return Some(Refusal::SameNode { node: me.node });
         }
@@ -89,46 +92,47 @@ impl Here<'_> {
     }
 }
 
-/// Whether the connection of a caller that was let in must be closed, because the membership has changed.
+/// Whether an admitted connection must be closed after a membership change.
 pub fn is_shut_out(membership: &Membership, hello: &Hello) -> bool {
     let caller = hello.member;
     let is_unknown = !membership.is_empty() && !membership.places.contains_key(&caller);
     membership.removed.contains(&caller) || (is_unknown && !is_for_newcomers(hello.purpose))
 }
 
-/// Whether callers may connect for this purpose even if this node does not know them as members. Raft brings the membership to a node that
-/// lags behind or has just joined, so such a node may not know the sender yet. And the leader asks a new node for its introduction before
-/// that node is a member.
+/// Whether callers not known as members may connect for this purpose. A lagging or newly joined node learns the
+/// membership through Raft, so it may not know the sender yet. The leader also requests a new node's introduction
+/// before that node is a member.
 const fn is_for_newcomers(purpose: Purpose) -> bool {
     matches!(purpose, Purpose::Raft(_) | Purpose::Admission)
 }
 
-/// What this node knows of a caller. A node that lags behind may not know the caller's present incarnation yet.
+/// A caller's membership status as known locally. A lagging node may not know the caller's current incarnation yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerStatus {
     /// An incarnation of the caller's node is a member, or there is no membership yet.
     Member,
-    /// This incarnation was removed. Or an earlier one was, and this node hears a leader, from which it would know if the node had joined
-    /// again.
+    /// This incarnation was removed. Also used if an earlier one was removed and this node is in contact with a leader,
+    /// which would have replicated any rejoin.
     Removed,
-    /// The caller's node is unknown. Or an earlier incarnation was removed, and this node hears no leader.
+    /// The caller's node is unknown. Also used if an earlier incarnation was removed and this node has no contact with
+    /// a leader.
     Unknown,
 }
 
-/// The kind of a Raft request, which decides who may send it.
+/// The type of a Raft request, which determines who may send it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Append, part of a snapshot, vote or pre-vote, in the name of this leader or candidate.
+    /// An append, snapshot chunk, vote or pre-vote from the given leader or candidate.
     By(MemberId),
-    /// This leader asks the receiver to take over the lead.
+    /// A leadership transfer from the given leader to the receiver.
     Transfer(MemberId),
-    /// A question that changes nothing.
+    /// A read-only query.
     Question,
-    /// A write for the ledger. The sender claims to have checked its signature.
+    /// A forwarded ledger write. The sender claims to have verified its signature.
     Write,
 }
 
-/// Why a request of Raft is not carried out.
+/// The reason why a Raft request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Inadmissible {
     #[error("the request is in the name of {from}, its connection in the name of {caller}")]
@@ -138,19 +142,16 @@ pub enum Inadmissible {
     NotItsVote { from: MemberId, of: MemberId },
     #[error("node {0} was removed from the cluster, or replaced in it: it stops")]
     Removed(NodeId),
-    /// The sender is unknown here, and no majority depends on this request.
+    /// The sender is not known locally, and the request is not needed for a quorum.
     #[error("node {0} is no member of this cluster, as far as is known here")]
     Unknown(NodeId),
 }
 
-/// Whether a request may be passed to Raft. `from` is the sender that the request names, `caller` the member on the other end of the
-/// connection, and `status` what this node knows of it.
+/// Checks whether a request may be passed to Raft. `from` is the sender named in the request, `caller` is the
+/// connection's peer, and `status` is that peer's membership status.
 ///
-/// An unknown node may still send everything that a majority may depend on. It may have joined while this node was away. Then this node
-/// must accept its appends, and must give it a vote, without which there may be no majority.
-///
-/// # Errors
-/// [`Inadmissible`].
+/// An unknown node may still send any request that a quorum could depend on. It may have joined while this node was
+/// down, in which case this node must accept its appends and vote for it, or there may be no quorum.
 pub fn admit(caller: MemberId, from: MemberId, kind: Kind, status: CallerStatus) -> Result<(), Inadmissible> {
     if from != caller {
         return Err(Inadmissible::NotTheCaller { from, caller });
@@ -158,7 +159,7 @@ pub fn admit(caller: MemberId, from: MemberId, kind: Kind, status: CallerStatus)
     match (kind, status) {
         (Kind::By(of) | Kind::Transfer(of), _) if of != from => Err(Inadmissible::NotItsVote { from, of }),
         (Kind::By(_) | Kind::Transfer(_) | Kind::Write, CallerStatus::Removed) => Err(Inadmissible::Removed(from.node)),
-        // A node that is to take over the lead has nearly the whole log, so it knows its leader from the membership there.
+        // A transfer target has almost the entire log, so its membership already includes the leader.
         (Kind::Transfer(_) | Kind::Write, CallerStatus::Unknown) => Err(Inadmissible::Unknown(from.node)),
         (Kind::By(_) | Kind::Transfer(_) | Kind::Write | Kind::Question, _) => Ok(()),
     }
@@ -179,7 +180,7 @@ mod tests {
         LogPosition { term: Term(term), length }
     }
 
-    /// Node 1 leads in term 5, and member 2 has confirmed ten entries to it, the last one of that term.
+    /// Node 1 is leader in term 5. Member 2 has acknowledged ten entries, the last one from that term.
     fn confirmed() -> Confirmed {
         Confirmed { term: Term(5), logs: [(member(2, 1), log(5, 10))].into() }
     }
@@ -194,7 +195,7 @@ mod tests {
         assert_eq!(refusal(member(2, 1), 0, log(0, 0)), old_copy(log(0, 0)));
     }
 
-    /// A false alarm would shut a healthy member out, which is worse than an old copy that goes unnoticed.
+    /// A false positive would lock out a healthy member, which is worse than missing a stale copy.
     #[test]
     fn a_healthy_member_is_never_taken_for_an_older_copy() {
         let refusal = |caller, term, has| confirmed().refusal(caller, Term(term), has);
@@ -234,7 +235,7 @@ mod tests {
         }
     }
 
-    /// A leader trusts another node's check of a signature only if that node is a member.
+    /// A leader trusts another node's signature verification only if that node is a member.
     #[test]
     fn only_members_may_forward_writes() {
         let caller = member(2, 1);

@@ -5,7 +5,7 @@ use super::*;
 const ME: NodeId = NodeId(2);
 const LEADER: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(3);
-/// How long an answer may take: twice the time after which the node asks another peer.
+/// The sync response timeout: twice the delay after which the node tries another peer.
 const LIMIT: Duration = Duration::from_millis(400);
 
 fn settings() -> Settings {
@@ -51,7 +51,8 @@ fn a_node_is_active_only_when_synced_caught_up_and_warm() {
     );
 }
 
-/// The node knows its coordinator and has applied many entries. Without the answer to `StateSync` it takes no jobs all the same.
+/// Without a `StateSync` response, the node accepts no jobs, even if it knows the coordinator and has applied many
+/// entries.
 #[test]
 fn a_node_without_an_answer_stays_recovering() {
     let mut recovery = recovering();
@@ -70,7 +71,7 @@ fn if_the_coordinator_is_silent_an_active_peer_is_asked() {
     recovery.step(at(1), Input::ActivePeers(BTreeSet::from([OTHER])));
     assert_eq!(recovery.step(at(199), Input::Tick), []);
     assert_eq!(recovery.step(at(200), Input::Tick), [Effect::AskStateSync { peer: OTHER, applied: 0, limit: LIMIT }]);
-    // The coordinator's answer comes too late: the node has asked the other peer since.
+    // The coordinator's response is too late, because the node has since queried the other peer.
     assert_eq!(recovery.step(at(201), Input::Synced(answer(LEADER, 0))), []);
     assert_eq!(recovery.step(at(400), Input::Tick), [Effect::AskStateSync { peer: LEADER, applied: 0, limit: LIMIT }]);
 }
@@ -145,8 +146,8 @@ fn a_recovery_after_a_failure_counts_the_missed_entries() {
     assert_eq!(effects[1], Effect::Recovered { from: Some(LEADER), entries: 6, took: Duration::from_millis(100) });
 }
 
-/// A single node has no peer to ask. In a larger cluster, another node may have been elected during the failure. In both cases the node
-/// must prove that it leads.
+/// A single node has no peer to query, and in a larger cluster another node may have been elected during the failure.
+/// Either way, the node must confirm its leadership.
 #[test]
 fn a_node_that_believes_to_lead_after_a_failure_must_prove_it() {
     let mut recovery = Recovery::new(settings(), at(0));
@@ -171,7 +172,7 @@ fn a_node_that_believes_to_lead_after_a_failure_must_prove_it() {
     );
 }
 
-/// A node that was told to stop takes no more jobs, whatever happens, and begins no simulated failure.
+/// A stopping node never accepts jobs again and ignores simulated failures.
 #[test]
 fn a_stopping_node_stays_stopping() {
     let mut recovery = recovering();

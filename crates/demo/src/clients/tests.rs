@@ -9,7 +9,7 @@ use super::*;
 use crate::request_plan::WorkMix;
 use crate::verifier::{self, Checker};
 
-/// Answers each request with its own picture after the time `answer_time`. With `corrupts_third`, the third answer has one wrong bit.
+/// Echoes each request's image after `answer_time`. With `corrupts_third`, flips one bit in the third response.
 #[derive(Default)]
 struct FakeService {
     answer_time: Duration,
@@ -140,8 +140,8 @@ async fn a_client_of_the_closed_model_has_one_request_in_flight() {
 
 #[actix::test]
 async fn latency_in_the_open_model_includes_the_wait_for_a_slow_cluster() {
-    // One client may have 8 requests of 50 ms in flight, so it sends at most 160 a second, while 1,000 a second are due. The 40th is due at
-    // 39 ms, but cannot be sent before four full rounds of 50 ms.
+    // With 8 requests in flight at 50 ms each, one client sends at most 160 req/s, against a target of 1,000 req/s. The
+    // 40th request is due at 39 ms but cannot be sent until four rounds of 50 ms have completed.
     let (_sender, stop) = never_stopped();
     let fake = Arc::new(FakeService { answer_time: Duration::from_millis(50), ..FakeService::default() });
     let mut result = run(fake, 1, 40, Model::Open { rate: 1000.0 }, stop).await;

@@ -1,4 +1,4 @@
-//! Which lessons there are, and how they are named.
+//! The list of lessons and the parsing of lesson names.
 
 use std::str::FromStr;
 
@@ -7,15 +7,15 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lesson {
-    /// The cluster elects one coordinator, and a new one when the first fails.
+    /// The cluster elects a coordinator and replaces it when it fails.
     Election,
-    /// All nodes get the same log.
+    /// All nodes replicate the same log.
     Log,
-    /// Nodes are killed, and no acknowledged value is lost.
+    /// Acknowledged writes survive node crashes.
     Crash,
-    /// Links between nodes are cut, and only the majority goes on.
+    /// Only the majority side of a partition makes progress.
     Partition,
-    /// The lessons above together.
+    /// All of the above combined.
     Integration,
 }
 
@@ -23,7 +23,7 @@ impl Lesson {
     /// All lessons, in the recommended order.
     pub const ALL: [Lesson; 5] = [Lesson::Election, Lesson::Log, Lesson::Crash, Lesson::Partition, Lesson::Integration];
 
-    /// The name as typed on the command line.
+    /// Returns the name used on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Lesson::Election => "election",
@@ -34,7 +34,7 @@ impl Lesson {
         }
     }
 
-    /// The promise that the lesson puts to the test.
+    /// Returns the guarantee that the lesson tests.
     pub const fn promise(self) -> &'static str {
         match self {
             Lesson::Election => "a failed coordinator is replaced, never by two",
@@ -46,10 +46,10 @@ impl Lesson {
     }
 }
 
-/// The word for the page that steps through an election message by message. It needs no cluster.
+/// Selects the message-by-message election walkthrough, which needs no cluster.
 const INSIDE: &str = "inside";
 
-/// The lessons that one word on the command line selects: one by its name or number, `all`, or none for `inside`.
+/// The lessons selected by one argument: one lesson by name or number, all of them for `all`, or none for `inside`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chosen(Vec<Lesson>);
 
@@ -73,12 +73,12 @@ impl FromStr for Chosen {
     }
 }
 
-/// Whether the page is wanted that steps through an election.
+/// Returns whether the election walkthrough was selected.
 pub fn wants_inside(chosen: &[Chosen]) -> bool {
     chosen.iter().any(|chosen| chosen.0.is_empty())
 }
 
-/// All selected lessons, in the order in which they were typed.
+/// Returns the selected lessons in argument order.
 pub fn lessons(chosen: &[Chosen]) -> Vec<Lesson> {
     chosen.iter().flat_map(|chosen| chosen.0.clone()).collect()
 }

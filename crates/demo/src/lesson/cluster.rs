@@ -1,4 +1,4 @@
-//! The cluster of a lesson, and the questions that several lessons ask it.
+//! The cluster that a lesson runs against, with query helpers shared by the lessons.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,34 +16,31 @@ use image_cloud_client::{ClientSettings, Cluster};
 use crate::cluster::{ClusterError, ClusterPlan, Echo, OwnCluster};
 use crate::replica_check::until_equal;
 
-/// Five nodes keep a majority when two of them are killed, or are cut off together.
+/// Five nodes keep a quorum when two are killed or partitioned.
 const NODES: u16 = 5;
 const SEED: u64 = 1;
-/// How long to wait for something that normally takes the nodes less than a second. A busy machine needs more.
+/// Timeout for conditions that normally take under a second, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long to wait for the status of one node. A failed node does not answer.
+/// Timeout for one node's status; a failed node never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
-/// How many entries of the logs a lesson looks at.
+/// Number of log entries that a lesson inspects.
 const LOG_ENTRIES: usize = 20;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// A running cluster. Its nodes end when the value is dropped.
+/// A running cluster for one lesson. Dropping it stops the nodes.
 pub struct Class {
-    /// The nodes as processes.
+    /// The node processes.
     pub own: OwnCluster,
-    /// A client of these nodes.
+    /// Client for these nodes.
     pub cluster: Cluster,
-    /// A client with a short timeout for status requests, so that one silent node does not delay the others for long.
+    /// Client with a short status timeout, so that an unresponsive node does not stall polling.
     status_client: Cluster,
-    /// The coordinator at the beginning of the lesson.
+    /// The coordinator at the start of the lesson.
     pub first: Leadership,
 }
 
 impl Class {
     /// Starts the nodes and waits until they are ready.
-    ///
-    /// # Errors
-    /// The nodes cannot be started, or are not ready in time.
     pub async fn open(run_id: &str, logs: &Path) -> Result<Class> {
         let plan = ClusterPlan {
             nodes: NODES,
@@ -59,52 +56,52 @@ impl Class {
         let status_client = Cluster::new(ClientSettings { query_timeout: STATUS_TIMEOUT, ..settings.clone() })?;
         let cluster = Cluster::new(settings)?;
         let first = agreed(&status_client, &all(), None).await;
-        // If a node has ended, report this first. It explains more than a node that does not answer.
+        // Report an exited node first: it is more informative than a timeout.
         own.check()?;
         Ok(Class { own, cluster, status_client, first: first.map_err(|why| ClusterError::NotReady(why.to_string()))? })
     }
 
-    /// Waits until all of `nodes` are Active and name the same coordinator, of a later term than `before`.
+    /// Waits until all `nodes` are Active and agree on a coordinator whose term is later than that of `before`.
     ///
     /// # Errors
-    /// The nodes did not agree in time. The error gives their answers.
+    /// Fails on timeout, reporting each node's status.
     pub async fn agreed(&self, nodes: &[NodeId], before: Option<Leadership>) -> Result<Leadership> {
         agreed(&self.status_client, nodes, before).await
     }
 
-    /// Waits until all of `nodes` answer and `find` finds something in their answers.
+    /// Waits until all `nodes` respond and `find` returns `Some` for their statuses.
     ///
     /// # Errors
-    /// `find` found nothing in time. The error gives the answers of the nodes.
+    /// Fails on timeout, reporting each node's status.
     pub async fn until<T>(&self, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
         until(&self.status_client, nodes, find).await
     }
 
-    /// Waits until all nodes have applied the same entries, and compares the hashes of their data. Returns a sentence with the result.
+    /// Waits until all nodes have applied the same entries, compares their state hashes and returns a summary sentence.
     ///
     /// # Errors
-    /// The hashes differ, or the nodes did not get to the same entry in time.
+    /// Fails if the hashes differ or the nodes do not converge in time.
     pub async fn equal(&self) -> Result<String> {
         let StateHash { commit, hash } = until_equal(&self.cluster).await?;
         Ok(format!("All {NODES} nodes have {commit} entries and the hash {}…", &hash[..16]))
     }
 
-    /// All events that the nodes remember, ordered by time.
+    /// Returns all events retained by the nodes, in time order.
     pub async fn events(&self) -> Vec<Event> {
         Observer::new(self.status_client.clone()).look().await.events
     }
 
-    /// The last entries of the nodes' logs, with which nodes have them.
+    /// Returns the last log entries and the nodes that have each one.
     pub async fn log(&self) -> Vec<LogRow> {
         let ends: Vec<_> =
             self.status_client.log_ends(LOG_ENTRIES, false).await.into_iter().filter_map(|(_, end)| end.ok()).collect();
         LogTable::of(&ends, LOG_ENTRIES).entries
     }
 
-    /// Waits until nodes that were started again have caught up. Returns a line for each recovery.
+    /// Waits until restarted nodes have caught up. Returns one line per recovery.
     ///
     /// # Errors
-    /// The nodes are not ready in time.
+    /// Fails on timeout.
     pub async fn caught_up(&self, nodes: &[NodeId]) -> Result<Vec<String>> {
         self.agreed(&all(), None).await?;
         let events = self.events().await;
@@ -113,10 +110,7 @@ impl Class {
         Ok(of_nodes.map(|event| format!("node {} {}", event.node, event.what)).collect())
     }
 
-    /// Kills two nodes that do not lead. The others are still a majority, but lose it when one more node fails.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Kills two followers, so that one more failure breaks quorum.
     pub fn sabotage(&mut self) -> Result<()> {
         for node in others(&[self.first.node]).into_iter().rev().take(2) {
             self.own.kill(node)?;
@@ -151,7 +145,7 @@ async fn until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[NodeStatu
     }
 }
 
-/// Says in words whom a node names as the coordinator.
+/// Describes which coordinator a node reports.
 fn describe(node: NodeId, statuses: &[NodeStatus]) -> String {
     match statuses.iter().find(|status| status.node == node) {
         None => format!("node {node} does not answer"),
@@ -166,12 +160,12 @@ pub fn all() -> Vec<NodeId> {
     others(&[])
 }
 
-/// All nodes except these.
+/// Returns all nodes except `nodes`.
 pub fn others(nodes: &[NodeId]) -> Vec<NodeId> {
     (1..=NODES).map(NodeId).filter(|node| !nodes.contains(node)).collect()
 }
 
-/// Formats the nodes as the command line takes them: `1,2,3`.
+/// Formats nodes as a command-line argument, e.g. `1,2,3`.
 pub fn as_argument(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }

@@ -1,4 +1,4 @@
-//! The lesson `crash`: nodes are killed while values are written.
+//! The `crash` lesson: kills nodes during writes to demonstrate durability.
 
 use std::time::Duration;
 
@@ -13,9 +13,8 @@ use super::kv::{Revisions, missing, put, write};
 use super::transcript::{Notes, Step};
 
 const PREFIX: &str = "crash/";
-/// How many values are written before each kill, and how many after it.
+/// Number of values written before each kill, and again after it.
 const VALUES: usize = 50;
-/// How many writes are in flight at the same time.
 const WRITES_IN_FLIGHT: usize = 8;
 
 pub async fn give(class: &mut Class, notes: &mut Notes) -> Result<()> {
@@ -132,7 +131,7 @@ async fn the_dead_come_back(
     Ok(())
 }
 
-/// The commands with which readers can repeat a step. The file `lock` in a node's directory holds the id of the node's process.
+/// Returns the commands for reproducing a step manually. The `lock` file in a node's directory contains its PID.
 fn by_hand(victim: NodeId, number: usize) -> Vec<String> {
     let last = number + 2 * VALUES - 1;
     vec![
@@ -141,7 +140,7 @@ fn by_hand(victim: NodeId, number: usize) -> Vec<String> {
     ]
 }
 
-/// Writes values, and kills a node when half of them are acknowledged.
+/// Writes values and kills `victim` once half of them are acknowledged.
 async fn write_and_kill(
     class: &mut Class,
     notes: &mut Notes,

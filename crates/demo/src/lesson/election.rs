@@ -1,4 +1,4 @@
-//! The lesson `election`: the coordinator fails, and another one is elected.
+//! The `election` lesson: fails the coordinator and observes the failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,9 +16,10 @@ use image_cloud_client::FailTarget;
 use super::cluster::{Class, all, others};
 use super::transcript::{Notes, Step};
 
-/// How long the coordinator may simulate a failure: as long as possible, because a learner may read slowly. The next step ends the failure.
+/// Use the maximum duration because learners may read slowly. The next step ends the failure early.
 const FAILURE: Duration = FailCommand::LONGEST;
-/// How many times to ask for the record of an election. The record arrives through the log, a moment after the new coordinator is known.
+/// Attempts to fetch an election record, which is replicated through the log shortly after the new coordinator is
+/// known.
 const ATTEMPTS: u32 = 100;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -47,7 +48,7 @@ async fn the_first_coordinator(class: &Class, notes: &mut Notes) -> Result<Leade
     Ok(first)
 }
 
-/// Adds to the notes how a coordinator was elected, in the words of `client explain-election`.
+/// Adds the `client explain-election` output for `leadership` to the notes.
 async fn explain(class: &Class, notes: &mut Notes, leadership: Leadership) -> Result<()> {
     for _ in 0..ATTEMPTS {
         let elections = class.cluster.elections().await?;
@@ -79,7 +80,7 @@ async fn the_coordinator_fails(class: &Class, notes: &mut Notes, first: Leadersh
     let others_left = others(&[first.node]);
     let second = class.agreed(&others_left, Some(first)).await?;
     explain(class, notes, second).await?;
-    // Use the time in the winner's own event: an observer from outside learns of the election later.
+    // Use the winner's own event timestamp, since an external observer sees the election later.
     let events = class.events().await;
     let won = events.iter().find(|event| matches!(&event.what, EventKind::Elected(won) if won.coordinator == second));
     if let Some(won) = won {

@@ -1,4 +1,4 @@
-//! The lesson `integration`: values and a locked picture stay usable while two coordinators leave, one after the other.
+//! The `integration` lesson: keys and a sealed image stay available while two successive coordinators shut down.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::transcript::{Notes, Step};
 const PREFIX: &str = "letter/";
 const VIEWS: u64 = 2;
 
-/// The data that the lesson has stored so far.
+/// The data written by the lesson so far.
 struct Stored {
     letters: Revisions,
     picture: SealedFile,
@@ -69,7 +69,7 @@ async fn store(class: &Class, notes: &mut Notes) -> Result<Stored> {
     Ok(Stored { letters, picture, original, bob })
 }
 
-/// Makes a small picture, which is locked quickly.
+/// Generates a small image that seals quickly.
 fn photo() -> Result<Bytes> {
     let mut file = Cursor::new(Vec::new());
     RgbImage::from_fn(320, 240, |x, y| Rgb([x as u8, y as u8, 128])).write_to(&mut file, ImageFormat::Png)?;
@@ -84,7 +84,7 @@ async fn register(class: &Class, name: &str) -> Result<Arc<Signer>> {
     Ok(Arc::new(signer))
 }
 
-/// Stores a letter and reads it back.
+/// Writes the next key and reads it back.
 async fn store_letter(class: &Class, notes: &mut Notes, letters: &mut Revisions) -> Result<()> {
     let key = format!("{PREFIX}{}", letters.len() + 1);
     let began = now();
@@ -96,7 +96,7 @@ async fn store_letter(class: &Class, notes: &mut Notes, letters: &mut Revisions)
     Ok(())
 }
 
-/// Bob asks for a view. Returns the number of views that he has left, or why he is denied.
+/// Requests a view as bob. Returns his remaining views, or the reason for the denial.
 async fn bob_opens(class: &Class, stored: &Stored) -> Result<Result<u64, String>> {
     let Stored { picture, bob, .. } = stored;
     let secrets = std::iter::once(bob.secret());

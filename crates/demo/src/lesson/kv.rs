@@ -1,4 +1,4 @@
-//! How the lessons write and read keys and values.
+//! Key-value helpers for the lessons.
 
 use std::collections::BTreeMap;
 
@@ -7,48 +7,42 @@ use image_cloud_base::protocol::kv::{Batch, BatchOperation, Written};
 use image_cloud_client::api::fresh_id;
 use image_cloud_client::{ClientError, Cluster, Consistency};
 
-/// Keys, each with the revision of its last write.
+/// Maps each key to the revision of its last write.
 pub type Revisions = BTreeMap<String, u64>;
 
-/// How many keys to list at most. No lesson writes that many.
+/// Page size for listing. No lesson writes this many keys.
 const PAGE: usize = 1000;
 
-/// Performs these operations as one write: all of them or none.
+/// Applies `operations` as one atomic batch.
 ///
 /// # Errors
-/// The errors of [`Cluster::write`].
+/// See [`Cluster::write`].
 pub async fn write(cluster: &Cluster, operations: Vec<BatchOperation>) -> Result<Written, ClientError> {
     cluster.write(fresh_id(), &Batch { operations }).await
 }
 
-/// The operation that sets a key.
+/// Builds a put operation.
 pub fn put(key: &str, value: &str) -> BatchOperation {
     BatchOperation::Put { key: key.to_owned(), value: Some(value.to_owned()), value_base64: None, expires_in_ms: None }
 }
 
-/// The latest value of a key, as text.
+/// Reads a key's value as text, using a linearizable read.
 ///
 /// # Errors
-/// No node answers, or there is no such key.
+/// Fails if no node responds or the key does not exist.
 pub async fn get(cluster: &Cluster, key: &str) -> Result<String> {
     let value = cluster.get_key(key, Consistency::Linearizable).await?;
     let value = value.with_context(|| format!("there is no key {key}"))?;
     Ok(String::from_utf8_lossy(&value.bytes).into_owned())
 }
 
-/// The keys that begin with `prefix`, each with the revision of its last write.
-///
-/// # Errors
-/// No node answers.
+/// Lists the keys that start with `prefix`, with their revisions.
 pub async fn list(cluster: &Cluster, prefix: &str) -> Result<Revisions> {
     let listed = cluster.list_keys(prefix, None, PAGE, Consistency::Linearizable).await?;
     Ok(listed.items.into_iter().map(|item| (item.key, item.mod_revision)).collect())
 }
 
-/// Returns the acknowledged keys that the cluster does not have, or has with another revision. All of them begin with `prefix`.
-///
-/// # Errors
-/// No node answers.
+/// Returns the acknowledged keys that are missing or have a different revision. All keys must start with `prefix`.
 pub async fn missing(cluster: &Cluster, prefix: &str, acknowledged: &Revisions) -> Result<Vec<String>> {
     let there = list(cluster, prefix).await?;
     let is_missing = |(key, revision): &(&String, &u64)| there.get(*key) != Some(*revision);

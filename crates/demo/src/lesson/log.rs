@@ -1,4 +1,4 @@
-//! The lesson `log`: every node has the same log.
+//! The `log` lesson: every node replicates the same log.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +17,8 @@ use super::kv::{get, put, write};
 use super::transcript::{Notes, Step};
 
 const COLOR: &str = "color";
-/// How many entries of the log are shown.
+/// Number of log entries to display.
 const SHOWN: usize = 3;
-/// How many visits each node has to count.
 const VISITS: usize = 10;
 
 pub async fn give(class: &mut Class, notes: &mut Notes) -> Result<()> {
@@ -54,7 +53,7 @@ async fn one_node_sets_a_key(class: &Class, notes: &mut Notes, follower: NodeId)
     Ok(())
 }
 
-/// Asks each of `nodes` separately, and checks that it has the expected color.
+/// Checks that each of `nodes` returns the expected color.
 async fn the_color_is(class: &Class, notes: &mut Notes, nodes: &[NodeId], expected: &str) -> Result<()> {
     for node in nodes {
         let found = get(&class.cluster.only(*node).await?, COLOR).await?;
@@ -110,7 +109,7 @@ async fn all_count_at_once(class: &Class, notes: &mut Notes) -> Result<()> {
     Ok(())
 }
 
-/// Counts visits one after the other. Returns the sum after each of them.
+/// Increments the counter sequentially and returns its value after each increment.
 async fn count(cluster: &Cluster) -> Result<Vec<i64>> {
     let mut sums = Vec::new();
     for _ in 0..VISITS {

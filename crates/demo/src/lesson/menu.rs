@@ -1,4 +1,4 @@
-//! The menu on a terminal, where the user chooses one lesson after the other.
+//! Interactive menu for choosing lessons.
 
 use anyhow::Result;
 use tokio::sync::mpsc::{Receiver, channel};
@@ -7,10 +7,10 @@ use super::catalog::{self, Chosen};
 use super::{Arguments, give, print, save_inside};
 use crate::terminal::print;
 
-/// Gives the lessons that the user chooses until the user leaves. Returns whether all promises were kept.
+/// Runs the lessons that the user selects until they quit. Returns whether all lessons passed.
 ///
 /// # Errors
-/// The nodes of a lesson cannot be started.
+/// Fails if a lesson's nodes cannot be started.
 pub(super) async fn serve(arguments: &Arguments) -> Result<bool> {
     let mut lines = read_lines();
     let mut are_kept = true;
@@ -36,8 +36,8 @@ pub(super) async fn serve(arguments: &Arguments) -> Result<bool> {
     }
 }
 
-/// The lines of standard input. A thread of its own reads them, and nobody waits for this thread: otherwise the program could not end
-/// before the user presses Enter.
+/// Streams lines from stdin. The reader thread is detached; otherwise the process could not exit until the user pressed
+/// Enter.
 fn read_lines() -> Receiver<String> {
     let (sender, lines) = channel(1);
     std::thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! The lesson `partition`: the cluster is cut in two.
+//! The `partition` lesson: splits the cluster into a majority and a minority.
 
 use std::time::Duration;
 
@@ -57,14 +57,14 @@ async fn the_coordinator_is_cut_off(
         ..Step::default()
     })
     .await;
-    // Cut each link at both of its ends.
+    // Cut each link at both ends.
     let cut = async |node: NodeId, others: &[NodeId]| {
         let cut = |peer: &NodeId| LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(*peer) };
         class.cluster.set_faults(node, &others.iter().map(cut).collect::<Vec<_>>()).await
     };
     try_join_all(all().into_iter().map(|node| cut(node, if smaller.contains(&node) { larger } else { smaller })))
         .await?;
-    // The old coordinator does not know yet that it is alone. It writes this into its log, and waits for a majority in vain.
+    // The old coordinator has not detected the partition yet. It appends this write to its log but can never commit it.
     let alone = class.cluster.only(first.node).await?;
     let _ = timeout(Duration::from_millis(200), write(&alone, vec![put(KEY_OF_SMALLER, "early")])).await;
     let second = class.agreed(larger, Some(first)).await?;
@@ -92,7 +92,7 @@ async fn the_smaller_side_decides_nothing(class: &Class, notes: &mut Notes, smal
         ..Step::default()
     })
     .await;
-    // Wait until the old coordinator has noticed that it has lost its majority.
+    // Wait until the old coordinator has detected the loss of quorum.
     let has_no_quorum = |status: &NodeStatus| status.node == asked && status.without_quorum_ms.is_some();
     let before = class.until(smaller, |statuses| statuses.iter().any(has_no_quorum).then(|| statuses.to_vec())).await?;
     match write(&class.cluster.only(asked).await?, vec![put(KEY_OF_SMALLER, "here")]).await {

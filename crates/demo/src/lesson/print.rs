@@ -1,4 +1,4 @@
-//! Prints lessons to standard output.
+//! Terminal output for the lessons.
 
 use std::path::Path;
 
@@ -7,10 +7,10 @@ use super::transcript::{News, Notes, Step, Verdict};
 use crate::report::text::wrapped;
 use crate::terminal::{Style, colour, columns, paint, print};
 
-/// Longest line, even in a wider terminal: longer lines are hard to read.
+/// Maximum line width, for readability on wide terminals.
 const MAX_COLUMNS: usize = 80;
 
-/// Prints a paragraph. The first line starts with `prefix`, and the others are indented to match.
+/// Prints a wrapped paragraph with a hanging indent after `prefix`.
 fn paragraph(prefix: &str, text: &str) {
     print(&(wrapped(prefix, text, columns().min(MAX_COLUMNS)) + "\n"));
 }
@@ -26,7 +26,7 @@ pub fn list() {
     print(&format!("     {:<23}  one election message by message, in a browser\n", "demo lesson inside"));
 }
 
-/// Prints what a learner has to know before the first lesson.
+/// Prints the background needed for the first lesson.
 pub fn introduction() {
     print("\n");
     paragraph(
@@ -43,17 +43,15 @@ pub fn introduction() {
     );
 }
 
-/// Prints the address of the page.
 pub fn page(address: &str) {
     print(&format!("\nOpen this address in a browser on this machine; the lesson waits for you there:\n{address}\n"));
 }
 
-/// Prints where the page is that steps through an election.
 pub fn inside(file: &Path) {
     print(&format!("\nOpen this file in a browser; it needs no cluster:\n{}\n", file.display()));
 }
 
-/// Prints the news of a lesson.
+/// Prints an update to the current step.
 pub fn tell(notes: &Notes, news: News) {
     let Some(step) = notes.steps.last() else { return };
     match news {
@@ -77,7 +75,7 @@ fn print_beginning(number: usize, step: &Step) {
     paragraph("   ", &step.done);
     print_labelled("watch for", step.watch_for);
     for (place, command) in step.by_hand.iter().enumerate() {
-        // Do not wrap a command, so that it can be copied.
+        // Leave commands unwrapped so that they can be copied.
         print(&format!("   {:<11}{command}\n", if place == 0 { "by hand" } else { "" }));
     }
 }
@@ -92,12 +90,12 @@ fn print_verdict(step: &Step) {
         Some(Verdict::Broken(text)) => ("BROKEN", Style::Bad, text),
         None => return,
     };
-    // Wrap the lines first and add the colour afterwards: its escape codes have no width.
+    // Wrap before adding color, because escape sequences have no display width.
     let lines = wrapped(&format!("   {word:<11}"), text, columns().min(MAX_COLUMNS));
     print(&(lines.replacen(word, &paint(word, style, colour()), 1) + "\n"));
 }
 
-/// Prints which promises were kept.
+/// Prints each lesson's verdict and the totals.
 pub fn summary(given: &[Notes]) {
     print("\n");
     for notes in given {

@@ -1,4 +1,4 @@
-//! A lesson as data: its steps, the answers of the nodes, and the verdicts. The terminal and the page get each piece as soon as it exists.
+//! Lesson state: steps, observations and verdicts. Each update is published to the terminal and the page as it happens.
 
 use image_cloud_client::web::dashboard::lesson_panel::Board;
 use serde::Serialize;
@@ -8,48 +8,48 @@ use super::catalog::Lesson;
 /// One step of a lesson.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Step {
-    /// The event of this step in a few words.
+    /// Short title.
     pub title: &'static str,
-    /// The experiment, and why it should end as promised.
+    /// Description of the experiment and why it should succeed.
     pub done: String,
-    /// The result that the reader should see. Otherwise the lesson's promise is broken.
+    /// The expected result. Any other result fails the lesson.
     pub watch_for: &'static str,
-    /// Commands with which readers can do the same in a cluster of their own.
+    /// Commands for reproducing the step manually on another cluster.
     pub by_hand: Vec<String>,
-    /// The answers of the nodes.
+    /// Observed responses from the nodes.
     pub seen: Vec<String>,
-    /// The verdict that follows from the answers. `None` while the step goes on.
+    /// `None` while the step is running.
     pub verdict: Option<Verdict>,
 }
 
-/// Whether a step showed what it should.
+/// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// The expected result was seen. The text gives it, with numbers.
+    /// Passed. The text describes the observed result.
     Kept(String),
-    /// Another result was seen. The text gives it.
+    /// Failed. The text describes the observed result.
     Broken(String),
 }
 
-/// The latest change in the last step.
+/// A change to the current step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The step has begun.
+    /// The step started.
     Begun,
-    /// A node has answered.
+    /// An observation was added.
     Seen,
-    /// The verdict is there.
+    /// The verdict was set.
     Judged,
 }
 
-/// A lesson up to its present step.
+/// A lesson's progress so far.
 #[derive(Serialize)]
 pub struct Notes {
     pub lesson: Lesson,
-    /// The promise that the lesson puts to the test.
+    /// The guarantee that the lesson tests.
     promise: &'static str,
-    /// The steps so far. The last one is the present one.
+    /// The steps so far; the last one is current.
     pub steps: Vec<Step>,
     #[serde(skip)]
     tell: fn(&Notes, News),
@@ -58,12 +58,13 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Prepares a lesson. `tell` prints each piece of news. With a `board`, the page shows the lesson too, and its reader starts each step.
+    /// Creates empty notes that call `tell` on each update. With a `board`, the page also shows the lesson and the user
+    /// starts each step there.
     pub fn new(lesson: Lesson, tell: fn(&Notes, News), board: Option<Board>) -> Notes {
         Notes { lesson, promise: lesson.promise(), steps: Vec::new(), tell, board }
     }
 
-    /// Passes the news on to the terminal and the page.
+    /// Publishes an update to the terminal and the page.
     fn publish(&self, news: News) {
         (self.tell)(self, news);
         if let Some(board) = &self.board {
@@ -71,21 +72,21 @@ impl Notes {
         }
     }
 
-    /// Announces the next step. With a page, waits until its reader begins the step.
+    /// Announces the next step and, if there is a page, waits for the user to start it.
     pub async fn begin(&mut self, step: Step) {
         self.steps.push(step);
         self.publish(News::Begun);
         self.wait("Do it").await;
     }
 
-    /// Waits until the page's reader presses the button with this text. Without a page, returns at once.
+    /// Waits for the user to press the button with this label. Returns immediately if there is no page.
     pub async fn wait(&self, button: &'static str) {
         if let Some(board) = &self.board {
             board.wait(button).await;
         }
     }
 
-    /// Adds an answer of the nodes to the step.
+    /// Adds an observation to the current step.
     pub fn saw(&mut self, text: impl Into<String>) {
         if let Some(step) = self.steps.last_mut() {
             step.seen.push(text.into());
@@ -93,12 +94,12 @@ impl Notes {
         }
     }
 
-    /// Ends the step with the verdict that it showed what it should.
+    /// Marks the current step as passed.
     pub fn kept(&mut self, text: impl Into<String>) {
         self.judge(Verdict::Kept(text.into()));
     }
 
-    /// Ends the step with the verdict that it showed something else.
+    /// Marks the current step as failed.
     pub fn broken(&mut self, text: impl Into<String>) {
         self.judge(Verdict::Broken(text.into()));
     }
@@ -110,7 +111,7 @@ impl Notes {
         }
     }
 
-    /// Whether every step showed what it should.
+    /// Returns whether there is at least one step and all steps passed.
     pub fn is_kept(&self) -> bool {
         !self.steps.is_empty() && self.steps.iter().all(|step| matches!(step.verdict, Some(Verdict::Kept(_))))
     }

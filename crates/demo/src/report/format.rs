@@ -1,11 +1,11 @@
-//! Formats numbers for people.
+//! Human-readable number formatting.
 
-/// A number with its noun: `1 node`, `3 nodes`.
+/// Formats a count with its noun: `1 node`, `3 nodes`.
 pub fn plural(count: u64, thing: &str) -> String {
     format!("{} {thing}{}", grouped(count), if count == 1 { "" } else { "s" })
 }
 
-/// A number with commas between the thousands.
+/// Formats a number with thousands separators.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

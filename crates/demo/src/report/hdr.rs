@@ -1,4 +1,4 @@
-//! Writes the files for the HdrHistogram tools: the percentile spectrum (`.hgrm`) and the interval log (`.hlog`).
+//! HdrHistogram output: the percentile distribution (`.hgrm`) and the interval log (`.hlog`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -11,7 +11,7 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use crate::record::Record;
 use crate::statistics::Distribution;
 
-/// The percentile spectrum in milliseconds, in the format that the HdrHistogram plotter reads.
+/// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
 pub fn hgrm(latencies: &Distribution) -> String {
     let histogram = latencies.histogram();
     let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
@@ -31,10 +31,11 @@ pub fn hgrm(latencies: &Distribution) -> String {
     text
 }
 
-/// The interval log, in microseconds. Each second has a histogram of all right answers, one for each operation and one for each node.
+/// Encodes the interval log in microseconds. Each second has one histogram for all successful requests, one per
+/// operation and one per node.
 ///
 /// # Errors
-/// The serializer failed. Histograms of latencies should never cause that.
+/// Fails if serialization fails, which should not happen for latency histograms.
 pub fn hlog(records: &[Record], start_unix_ms: u64) -> Result<Vec<u8>, String> {
     let mut intervals: BTreeMap<(u64, String), Histogram<u64>> = BTreeMap::new();
     for record in records {

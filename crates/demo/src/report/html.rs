@@ -1,5 +1,5 @@
-//! `report.html`: the report as a single page that can be shared. It begins with the story of the run, and needs neither scripts nor the
-//! network.
+//! `report.html`: the report as a self-contained page that needs no scripts or network access. It starts with the run
+//! summary.
 
 use crate::report::Report;
 use crate::report::format::{grouped, plural};
@@ -11,11 +11,11 @@ use crate::statistics::Latencies;
 
 const STYLE: &str = include_str!("report.css");
 
-/// Returns the whole page.
+/// Renders the full page.
 pub fn html(report: &Report) -> String {
     let title = format!("Image Cloud run {}", report.run.id);
     let text = escape(&text::page(report));
-    // Escape "</", which would end the element that holds the data.
+    // Escape "</", which would close the script element that holds the data.
     let data = json::json(report).replace("</", "<\\/");
     let (outcome, rest) = report.story.split_first().map_or(("", &[][..]), |(first, rest)| (first.as_str(), rest));
     let story: String =
@@ -42,7 +42,7 @@ pub fn html(report: &Report) -> String {
     )
 }
 
-/// Describes the run in general terms, for readers who know nothing about it.
+/// Describes the run for readers without context.
 fn subtitle(report: &Report) -> String {
     let run = &report.run;
     let (clients, nodes) = (plural(run.clients.into(), "client"), plural(run.nodes as u64, "node"));
@@ -59,13 +59,13 @@ fn subtitle(report: &Report) -> String {
     format!("{clients} {what}, on a cluster of {nodes}, one of which, the coordinator, gives out the work. {failures}")
 }
 
-/// A row of a table: its name, then its cells. `cell` is the element of the cells, `td` or `th`.
+/// Renders a table row with a header cell. `cell` is the tag for the other cells: `td` or `th`.
 fn row(name: &str, cells: impl IntoIterator<Item = String>, cell: &str) -> String {
     let cells: String = cells.into_iter().map(|text| format!("<{cell}>{}</{cell}>", escape(&text))).collect();
     format!("<tr><th>{}</th>{cells}</tr>\n", escape(name))
 }
 
-/// A table that compares normal operation with each failure.
+/// Renders the table comparing normal operation with each failure.
 fn periods(report: &Report) -> String {
     let columns: Vec<_> = report.periods.iter().map(narrative::figures).collect();
     let head = row("", report.periods.iter().map(narrative::name), "th");
@@ -87,7 +87,7 @@ fn thresholds(report: &Report) -> String {
     format!("<h2>Limits that the run had to keep</h2>\n<ul class=\"limits\">\n{lines}</ul>\n")
 }
 
-/// A table of the latencies of each operation, and of all together if there are several.
+/// Renders the latency table, with one row per operation and a total if there are several.
 fn operations(report: &Report) -> String {
     let cells = |latencies: &Latencies| {
         let figures = latencies.latency_ms.as_ref();
@@ -105,7 +105,7 @@ fn operations(report: &Report) -> String {
     format!("<table>\n{table}</table>\n")
 }
 
-/// A paragraph that links to the other files of the run.
+/// Renders links to the run's other files.
 fn further_files(report: &Report) -> String {
     let logs = if report.run.attached.is_empty() {
         " <a href=\"node-1.log\">node-1.log</a> and its like are the nodes\u{2019} logs."

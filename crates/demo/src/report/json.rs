@@ -1,10 +1,11 @@
-//! `report.json`: the report for programs.
+//! `report.json`: the machine-readable report.
 
 use crate::report::Report;
 
-/// The content of `report.json`: the report itself, indented.
+/// Serializes the report as indented JSON.
 pub fn json(report: &Report) -> String {
-    // This cannot fail, because all maps have string-like keys and every field can be serialized. If it did, the empty file would show it.
+    // Cannot fail: all map keys are string-like and every field is serializable. A failure would show up as an empty
+    // file.
     serde_json::to_string_pretty(report).unwrap_or_default() + "\n"
 }
 

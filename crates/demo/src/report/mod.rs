@@ -1,7 +1,7 @@
-//! The report of a run: **pure**. All output formats are written from the one struct [`Report`].
+//! The run report. Building it is pure, and every output format is rendered from the one [`Report`] struct.
 //!
-//! `report.json` is this struct. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs` checks that the two agree. The names
-//! and meanings in the block `metrics` stay the same in every later version.
+//! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
+//! checks that the two agree. The field names and meanings in the `metrics` block are stable across versions.
 
 mod format;
 pub mod hdr;
@@ -24,61 +24,60 @@ use crate::share::reconcile::RightsProof;
 use crate::statistics::{Decisions, Latencies, Metrics, Second, Statistics};
 use crate::threshold::Threshold;
 
-/// Version of the format of `report.json`. Raise it when a field is removed or changes its meaning.
+/// Schema version of `report.json`. Increment it when a field is removed or changes meaning.
 pub const SCHEMA_VERSION: u32 = 1;
 
-/// The whole report of a run.
+/// The full report of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     pub schema_version: u32,
     pub tool: Tool,
     pub host: Host,
-    /// The settings of the run.
     pub run: Run,
     pub story: Vec<String>,
-    /// The main figures. Their names and meanings never change.
+    /// Headline metrics. Their names and meanings are stable.
     pub metrics: Metrics,
     pub totals: Totals,
-    /// How the jobs were spread over the nodes.
+    /// How jobs were distributed across the nodes.
     pub load_balancing: LoadBalancing,
-    /// Latencies of right answers by operation.
+    /// Latency of successful requests, by operation.
     pub by_operation: BTreeMap<String, Latencies>,
-    /// Latencies of right answers by node.
+    /// Latency of successful requests, by node.
     pub by_node: BTreeMap<NodeId, Latencies>,
-    /// Time from the actual send to the right answer. Only in the open model does it differ from the latency, which also counts the wait
-    /// before the send.
+    /// Time from the actual send to a successful response. It differs from latency only in the open-loop model, where
+    /// latency includes queueing delay.
     pub service_time: Latencies,
-    /// How long the failed requests took until they failed.
+    /// Time to failure for failed requests.
     pub failed_requests: Latencies,
     /// Number of failed requests by reason.
     pub errors: BTreeMap<String, u64>,
-    /// The first failures, described in words.
+    /// Descriptions of the first few failures.
     pub error_examples: Vec<String>,
     pub attempts: Attempts,
     pub pictures: Vec<PictureRow>,
-    /// Results and costs of the checks.
+    /// Verification results and cost.
     pub verification: Verification,
-    /// The rights proof of the users' views. `None` without `--op share`.
+    /// The proof that view counts are consistent. `None` without `--op share`.
     pub rights: Option<RightsProof>,
-    /// The limits that the user set for the run.
+    /// User-defined thresholds and their results.
     pub thresholds: Vec<ThresholdRow>,
     /// All elections, oldest first.
     pub elections: Vec<Election>,
     pub failures: Vec<Failure>,
-    /// Figures of normal operation, and then of each failure.
+    /// Metrics for normal operation, followed by those for each failure.
     pub periods: Vec<Period>,
     pub nodes: Vec<NodeRow>,
-    /// Resources that the demo itself used. It shares the machine with its nodes.
+    /// Resource usage of the demo process, which shares the machine with its nodes.
     pub demo_process: Usage,
-    /// Figures of each second.
+    /// Per-second metrics.
     pub timeline: Vec<Second>,
-    /// Notes for the reader of the report.
+    /// Caveats for interpreting the report.
     pub notes: Vec<String>,
     /// Paths of the files in the run directory.
     pub files: Vec<String>,
 }
 
-/// The program that made the report.
+/// The tool that produced the report.
 #[derive(Clone, Debug, Serialize)]
 pub struct Tool {
     pub name: &'static str,
@@ -88,7 +87,7 @@ pub struct Tool {
 }
 
 impl Tool {
-    /// Describes this program.
+    /// Describes the running binary.
     pub const fn this() -> Tool {
         let profile = if cfg!(debug_assertions) { "debug build" } else { "release build" };
         Tool { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
@@ -98,9 +97,9 @@ impl Tool {
 /// The machine on which the demo ran.
 #[derive(Clone, Debug, Serialize)]
 pub struct Host {
-    /// Cores that the process may use.
+    /// Number of cores available to the process.
     pub cores: usize,
-    /// Main memory in bytes.
+    /// Total memory in bytes.
     pub memory_bytes: u64,
     pub os: &'static str,
 }
@@ -108,17 +107,18 @@ pub struct Host {
 /// The settings of the run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
-    /// Id of the run. The request ids depend on it.
+    /// Run ID, from which the request IDs are derived.
     pub id: String,
-    /// When the load began, in milliseconds since 1970.
+    /// When the load started, in Unix milliseconds.
     pub started_unix_ms: u64,
     pub seed: u64,
-    /// `closed`: a client sends its next request after the answer to the last one. `open`: it sends by the clock.
+    /// `closed`: each client waits for a response before its next request. `open`: requests are sent on a fixed
+    /// schedule.
     pub model: &'static str,
-    /// Requests per second of all clients, in the open model.
+    /// Requests per second across all clients, in the open-loop model.
     pub rate: Option<f64>,
     pub clients: u32,
-    /// Requests of each client.
+    /// Requests per client.
     pub requests_each: u32,
     /// `seal`, `label`, `mix` or `share`.
     pub operation: String,
@@ -127,101 +127,102 @@ pub struct Run {
     /// `all`, `none` or a number.
     pub verify: String,
     pub nodes: usize,
-    /// Image workers in each node. `None` for an attached cluster.
+    /// Image workers per node. `None` for an attached cluster.
     pub workers_per_node: Option<usize>,
-    /// Addresses of the nodes of an attached cluster.
+    /// Node addresses of an attached cluster.
     pub attached: Vec<String>,
-    /// Whether the run was interrupted, so that the report covers only a part of it.
+    /// Whether the run was interrupted, making the report partial.
     pub partial: bool,
 }
 
-/// Counts of the whole run.
+/// Totals for the whole run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Totals {
     /// Time from the first send to the last result.
     pub duration_s: f64,
-    /// Requests with a result, including those that were due but never sent.
+    /// Completed requests, including those that were due but never sent.
     pub requests: u64,
-    /// Planned requests. They are more than `requests` only if the run was interrupted.
+    /// Planned requests. Exceeds `requests` only if the run was interrupted.
     pub planned: u64,
-    /// Right answers.
+    /// Requests with a correct response.
     pub successful: u64,
-    /// Requests without a right answer.
+    /// Requests without a correct response.
     pub failed: u64,
-    /// Wrong answers, which also count as `failed`.
+    /// Incorrect responses. Included in `failed`.
     pub wrong: u64,
-    /// Requests of the open model that were never sent. They also count as `failed`.
+    /// Open-loop requests that were never sent. Included in `failed`.
     pub not_sent: u64,
-    /// Bytes of pictures in answered requests.
+    /// Total input image size of successful requests.
     pub bytes_in: u64,
-    /// Bytes of right answers.
+    /// Total size of successful responses.
     pub bytes_out: u64,
 }
 
-/// How often the coordinator and the clients chose the node for a job, and how evenly the nodes shared the answers.
+/// Placement decisions by the coordinator and the clients, and how evenly the load was spread.
 #[derive(Clone, Debug, Serialize)]
 pub struct LoadBalancing {
     #[serde(flatten)]
     pub decisions: Decisions,
-    /// Jain's fairness index of the answers per node: 1 if all n nodes gave equally many, 1/n if one node gave all.
+    /// Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node served all.
     pub jain_index: Option<f64>,
 }
 
-/// All attempts, and why some of them failed.
+/// Attempt counts and failure reasons.
 #[derive(Clone, Debug, Serialize)]
 pub struct Attempts {
-    /// All attempts of all requests.
+    /// Attempts across all requests.
     pub total: u64,
-    /// Attempts after the first one of each request.
+    /// Attempts after each request's first.
     pub retries: u64,
     /// Number of failed attempts by reason.
     pub failed_by_reason: BTreeMap<String, u64>,
 }
 
-/// One of the pictures that were sent.
+/// Statistics for one input image.
 #[derive(Clone, Debug, Serialize)]
 pub struct PictureRow {
     pub name: String,
     pub format: &'static str,
-    /// Width in pixels, or 0 if it is not known.
+    /// Width in pixels, or 0 if unknown.
     pub width: u32,
-    /// Height in pixels, or 0 if it is not known.
+    /// Height in pixels, or 0 if unknown.
     pub height: u32,
     pub bytes: u64,
-    /// Number of right answers for this picture.
+    /// Number of successful responses for this image.
     pub answers: u64,
-    /// Mean size of an answer.
+    /// Mean response size.
     pub mean_answer_bytes: Option<u64>,
 }
 
-/// Results and costs of the checks.
+/// Verification results and cost.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Verification {
-    /// Answers that were checked.
+    /// Number of responses verified.
     pub checked: u64,
-    /// Answers that were wrong.
+    /// Number of responses that failed verification.
     pub wrong: u64,
-    /// Time that the checks took, in seconds, all workers together.
+    /// Verification time in seconds, summed over all workers.
     pub work_s: f64,
-    /// Time that clients waited because the checks were behind, in seconds, all clients together. No latency includes this time.
+    /// Time that clients were blocked by verification backpressure, in seconds, summed over all clients. Excluded from
+    /// latency.
     pub clients_waited_s: f64,
-    /// Number of workers that checked answers.
+    /// Number of verification workers.
     pub workers: usize,
 }
 
-/// A limit that the user set, and whether the run kept it.
+/// A user-defined threshold and its result.
 #[derive(Clone, Debug, Serialize)]
 pub struct ThresholdRow {
-    /// The limit as the user typed it.
+    /// The threshold expression as entered.
     pub expression: String,
-    /// The value that the run reached. `None` if nothing was measured.
+    /// The measured value. `None` if there were no samples.
     pub value: Option<f64>,
-    /// Whether the limit was kept.
+    /// Whether the threshold was met.
     pub ok: bool,
 }
 
 impl ThresholdRow {
-    /// Compares the run with all of its limits.
+    /// Evaluates all thresholds against the run's metrics.
     pub fn all(thresholds: &[Threshold], metrics: &Metrics) -> Vec<ThresholdRow> {
         let row = |threshold: &Threshold| ThresholdRow {
             expression: threshold.expression.clone(),
@@ -232,70 +233,69 @@ impl ThresholdRow {
     }
 }
 
-/// Processor time and memory of a process.
+/// CPU time and memory usage of a process.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Usage {
-    /// Processor time during the load, in milliseconds.
+    /// CPU time during the load, in milliseconds.
     pub cpu_ms: u64,
-    /// Mean number of cores in use during the load: 1.5 is one core and a half.
+    /// Mean number of cores in use during the load, e.g. 1.5.
     pub cpu_cores: f64,
-    /// Largest resident memory that was seen, in bytes.
+    /// Peak observed resident memory, in bytes.
     pub memory_max_bytes: u64,
 }
 
-/// The figures of one node.
+/// Metrics for one node.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeRow {
     pub node: NodeId,
     pub address: String,
-    /// Its state at the end of the run. `None` if it did not answer.
+    /// State at the end of the run. `None` if the node was unreachable.
     pub state: Option<NodeState>,
-    /// Whether it is the coordinator at the end of the run.
+    /// Whether the node was the coordinator at the end of the run.
     pub is_coordinator: bool,
-    /// Right answers that came from this node.
+    /// Successful responses received from this node.
     pub answers: u64,
-    /// Jobs that it did during the run, by its own count. They are more than `answers` if an answer was lost.
+    /// Jobs completed, as counted by the node. Exceeds `answers` if a response was lost.
     pub jobs_done: u64,
-    /// Jobs that it refused with `Busy`.
+    /// Jobs rejected with `Busy`.
     pub jobs_refused: u64,
-    /// Requests that it answered from its cache, because they repeated an earlier request id.
+    /// Duplicate requests served from the node's response cache.
     pub repeats_answered: u64,
-    /// How often it chose the node for a job, as the coordinator. Retries count again.
+    /// Jobs assigned as coordinator, including retries.
     pub placements: u64,
-    /// Mean of its sampled loads.
+    /// Mean sampled load.
     pub load_mean: f64,
-    /// Largest sampled load.
+    /// Maximum sampled load.
     pub load_max: Load,
     pub usage: Usage,
 }
 
-/// The parts of the report that do not come from the statistics.
+/// The report inputs that do not come from the statistics.
 #[derive(Clone, Debug)]
 pub struct ReportInputs {
     pub host: Host,
-    /// The settings of the run.
     pub run: Run,
     /// Number of planned requests.
     pub planned: u64,
-    /// The pictures. [`Report::of`] fills in their counts.
+    /// The input images. [`Report::of`] fills in their response counts.
     pub pictures: Vec<PictureRow>,
     pub verification: Verification,
     pub thresholds: Vec<Threshold>,
     pub elections: Vec<Election>,
     pub failures: Vec<Failure>,
     pub periods: Vec<Period>,
-    /// The nodes. [`Report::of`] fills in the number of their answers.
+    /// The nodes. [`Report::of`] fills in their response counts.
     pub nodes: Vec<NodeRow>,
-    /// Resources that the demo itself used.
+    /// Resource usage of the demo process.
     pub demo_process: Usage,
-    /// The rights proof of the users' views.
+    /// The proof that view counts are consistent.
     pub rights: Option<RightsProof>,
     pub notes: Vec<String>,
     pub files: Vec<String>,
 }
 
 impl Report {
-    /// Makes the report from the statistics and everything else.
+    /// Builds the report from the statistics and the remaining inputs.
     pub fn of(statistics: &Statistics, mut around: ReportInputs) -> Report {
         for (number, picture) in around.pictures.iter_mut().enumerate() {
             let (answers, bytes) = statistics.by_picture.get(&number).copied().unwrap_or_default();
@@ -358,12 +358,12 @@ impl Report {
         report
     }
 
-    /// Latencies of all right answers, with their number.
+    /// Returns the count and latency of all successful requests.
     pub fn all_latencies(&self) -> Latencies {
         Latencies { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
     }
 
-    /// Whether every threshold was kept.
+    /// Returns whether every threshold was met.
     pub fn keeps_thresholds(&self) -> bool {
         self.thresholds.iter().all(|threshold| threshold.ok)
     }
@@ -378,7 +378,7 @@ pub(crate) mod tests {
     use crate::record::Record;
     use crate::{failure_impact, fixture};
 
-    /// A report with fixed input: two elections, a failure, three nodes and two pictures.
+    /// Returns a fixed report with two elections, one failure, three nodes and two images.
     pub fn fixed() -> Report {
         let mut records: Vec<_> = (0..60)
             .map(|turn| fixture::answered(turn, 1 + (turn % 3) as u16, turn * 100, turn * 100 + 40 + turn % 7))
@@ -392,7 +392,7 @@ pub(crate) mod tests {
         report
     }
 
-    /// The report of a run with these events, silences and records.
+    /// Builds a report from the given events, unresponsive periods and records.
     pub fn of(events: &[Event], silences: &[Silence], records: &[Record], rate: Option<f64>) -> Report {
         let statistics = Statistics::of(records);
         let node = |id: u16| NodeRow {

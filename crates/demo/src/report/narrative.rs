@@ -1,4 +1,4 @@
-//! Tells the run in a few sentences, and compares each failure with normal operation: **pure**.
+//! Pure narrative summary of a run, and the table comparing each failure with normal operation.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_client::observe::describe::{merit, why_it_leads};
@@ -8,11 +8,10 @@ use crate::outages::{Election, Failure};
 use crate::report::Report;
 use crate::report::format::{grouped, plural};
 
-/// How many failures, and how many other elections, get a sentence each. The story only counts the others.
+/// Maximum number of failures, and of other elections, described individually. The rest are only counted.
 const MAX_SENTENCES: usize = 3;
 
-/// The story of the run, in the order of a newcomer's questions: how did it end, which node failed and which one led then, what did users
-/// notice, which node did the work?
+/// Summarizes the run: overall result, throughput, failures and elections, user impact, and load distribution.
 pub fn sentences(report: &Report) -> Vec<String> {
     let mut story = vec![outcome(report)];
     story.push(pace(report));
@@ -46,11 +45,11 @@ fn outcome(report: &Report) -> String {
     format!("{right} of {planned} were answered correctly.{interrupted}")
 }
 
-/// A run at a fixed rate may last this many times its planned duration, and one second more, and still counts as keeping up: the last
-/// answers always come after the last requests.
+/// A fixed-rate run counts as sustained if it takes at most this multiple of its planned duration plus one second,
+/// since the last responses always trail the last requests.
 const DURATION_TOLERANCE: f64 = 1.1;
 
-/// Says whether the cluster kept up with the requests.
+/// Describes the throughput and whether the target rate was sustained.
 fn pace(report: &Report) -> String {
     let answered = report.metrics.requests_per_sec;
     let Some(asked) = report.run.rate else {
@@ -73,13 +72,13 @@ fn longest_wait(report: &Report) -> Option<f64> {
     report.periods.iter().filter_map(|period| period.max_ms).reduce(f64::max)
 }
 
-/// The coordinator at a given time.
+/// Returns the coordinator at the given time.
 fn leader_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
     elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
 }
 
-/// The election that replaced a failed coordinator while it was away. `None` if the failed node was not the coordinator, or nobody replaced
-/// it.
+/// Returns the election that replaced a failed coordinator while it was down, or `None` if the failed node was not the
+/// coordinator or was not replaced.
 fn replacement<'a>(failure: &Failure, elections: &'a [Election]) -> Option<&'a Election> {
     let back = failure.active_again_s.unwrap_or(f64::INFINITY);
     let next = elections.iter().find(|election| (failure.from_s..=back).contains(&election.at_s))?;
@@ -114,8 +113,8 @@ fn failure_sentence(failure: &Failure, report: &Report) -> String {
     }
 }
 
-/// Sentences about the elections that did not replace a failed node. Such an election happens when a coordinator hands over, or seems lost
-/// because the machine is busy.
+/// Describes the elections that did not replace a failed node, such as leadership transfers or false suspicions on a
+/// busy machine.
 fn other_elections(report: &Report) -> Vec<String> {
     let replacements: Vec<_> =
         report.failures.iter().filter_map(|failure| replacement(failure, &report.elections)).collect();
@@ -132,9 +131,9 @@ fn other_elections(report: &Report) -> Vec<String> {
     told
 }
 
-/// The story says that users noticed a pause if nobody got an answer for more than this many milliseconds.
+/// A gap between responses longer than this is reported as noticeable.
 const NOTICED_PAUSE_MS: f64 = 250.0;
-/// The story says that users noticed long waits if a request waited for more than this many milliseconds.
+/// A latency above this is reported as noticeable.
 const NOTICED_WAIT_MS: f64 = 1000.0;
 
 fn user_impact(report: &Report) -> String {
@@ -179,16 +178,16 @@ fn busiest_node(report: &Report) -> Option<String> {
     Some(format!("Node {} did the most work: {} of {all}.", busiest.node, grouped(most)))
 }
 
-/// The rows of the table that compares the periods.
+/// Metric labels for the period comparison table.
 pub const FIGURES: [&str; 5] =
     ["answers a second", "typical wait", "longest wait", "no answer at all for", "data written"];
 
-/// The name of a period in this table.
+/// Returns a period's label in the comparison table.
 pub fn name(period: &Period) -> String {
     period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} away"))
 }
 
-/// The figures of a period, in the order of [`FIGURES`].
+/// Formats a period's metrics in the order of [`FIGURES`].
 pub fn figures(period: &Period) -> [String; 5] {
     let length = |ms: Option<f64>| ms.map_or_else(|| "–".to_owned(), time);
     let writes = period.writes.as_ref().map_or_else(
@@ -249,7 +248,7 @@ mod tests {
         of(events, silences, records, rate).story.join("\n")
     }
 
-    /// An answer every 100 ms, except during `pause`.
+    /// Returns one successful response every 100 ms, except during `pause`.
     fn answers(until: u64, pause: std::ops::Range<u64>) -> Vec<Record> {
         let moments = (1..=until / 100).map(|turn| turn * 100).filter(|at| !pause.contains(at));
         moments.map(|at| fixture::answered(at / 100, 2, at - 40, at)).collect()
@@ -271,7 +270,7 @@ mod tests {
         ] {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
-        // Node 1 was silent too briefly to count as failed, so the sentence about the election says what happened.
+        // Node 1 was unresponsive too briefly to count as failed, so the election sentence explains what happened.
         let story = story_of(&events, &[], &answers(6000, 0..0), None);
         assert!(
             story.contains("Node 2 leads since 2.3 s, because the leader before had ended, and node 2 had"),
@@ -293,7 +292,7 @@ mod tests {
 
     #[test]
     fn the_story_says_if_the_cluster_cannot_keep_up() {
-        // 100 requests a second were due, and 10 a second were answered.
+        // The target rate is 100 req/s, but only 10 req/s complete.
         let late = |record: Record| Record { intended: record.finished / 10, ..record };
         let records: Vec<Record> = answers(20_000, 0..0).into_iter().map(late).collect();
         let events = [fixture::elected(1, 1, -400, 1, Cause::FirstStart)];

@@ -1,4 +1,4 @@
-//! The short result that a terminal shows after a run, with the path of the whole report.
+//! The short summary shown in a terminal after a run, with the path to the full report.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use crate::report::text::{figure, grouped, rights_in_short, share, value, wrappe
 use crate::statistics::LatencyMs;
 use crate::terminal::{Colour, Style, paint};
 
-/// The run in a few sentences, its figures, and the paths of its files. All of this fits on a terminal of 80 × 24, unless much went wrong.
+/// Renders the run summary, key metrics and report paths. Fits an 80 × 24 terminal unless there were many failures.
 pub fn last_screen(report: &Report, all_back: bool, colour: Colour) -> String {
     let mut lines = vec![String::new()];
     lines.extend(report.story.iter().map(|sentence| wrapped("", sentence, 80)));
@@ -32,7 +32,7 @@ pub fn last_screen(report: &Report, all_back: bool, colour: Colour) -> String {
     lines.join("\n") + "\n"
 }
 
-/// The figures that every load test reports, in two columns.
+/// Formats the standard load test metrics in two columns.
 fn figures(report: &Report) -> String {
     let (totals, metrics, decisions) = (&report.totals, &report.metrics, &report.load_balancing.decisions);
     let latency = |pick: fn(&LatencyMs) -> f64| {
@@ -70,7 +70,7 @@ mod tests {
             assert!(screen.contains(expected), "{expected:?} is missing in\n{screen}");
         }
         assert!(screen.lines().all(|line| line.chars().count() <= 80), "{screen}");
-        // Two lines stay free for what the cluster does next, and one for the cursor.
+        // Leave two lines for the keep-running notice and one for the cursor.
         assert!(screen.lines().count() <= 21, "{screen}");
         assert!(last_screen(&report, true, Colour::On).contains("\u{1b}[1;31mMISSED"));
     }

@@ -1,8 +1,8 @@
-//! Draws the run: the states of each node, the throughput by node, and the latency, over one time axis. Bands mark failures, and lines mark
-//! elections.
+//! SVG chart of a run: node states, per-node throughput and latency on a shared time axis. Bands mark failures and
+//! lines mark elections.
 //!
-//! Each colour has one meaning. Blue, green and violet are nodes, orange is a failure, and yellow is a node that catches up. Coordinators
-//! and measured curves have the colour of the text. The style sheet defines these colours for light and dark screens.
+//! Each color has one meaning: blue, green and violet are nodes, orange is a failure, and yellow is a node catching up.
+//! Coordinator bars and latency curves use the text color. The stylesheet defines light and dark variants.
 
 use std::fmt::Write;
 
@@ -16,13 +16,14 @@ const LEFT: f64 = 70.0;
 const RIGHT: f64 = 852.0;
 const LANES_TOP: f64 = 50.0;
 const LANE: f64 = 30.0;
-/// Space between the lanes and the first panel, and between the panels. It holds the titles.
+/// Vertical space above each panel, which holds its title.
 const GAP: f64 = 50.0;
 const THROUGHPUT_HEIGHT: f64 = 140.0;
 const LATENCY_HEIGHT: f64 = 110.0;
-/// The colours of the nodes: four from Okabe and Ito's palette, without its orange and yellow, and two that are easy to tell from them.
+/// Node colors: four from the Okabe-Ito palette (excluding orange and yellow), plus two that are easy to distinguish
+/// from them.
 const NODE_COLOURS: [&str; 6] = ["#0072B2", "#56B4E9", "#009E73", "#CC79A7", "#7D5BA6", "#66C2A5"];
-/// The style sheet, which gives the drawing its colours.
+/// The chart's stylesheet.
 pub const STYLE: &str = include_str!("chart.css");
 
 struct Panel {
@@ -31,7 +32,7 @@ struct Panel {
 }
 
 impl Panel {
-    /// The y coordinate of a value between 0 (bottom of the panel) and 1 (top).
+    /// Maps a value from 0 (bottom of the panel) to 1 (top) to a y coordinate.
     fn y(&self, share: f64) -> f64 {
         self.bottom - share.clamp(0.0, 1.0) * (self.bottom - self.top)
     }
@@ -43,12 +44,12 @@ struct Chart<'a> {
     svg: String,
 }
 
-/// The colour of the node at this position, the same in every figure.
+/// Returns the color for the node at `position`, consistent across all panels.
 pub fn node_colour(position: usize) -> &'static str {
     NODE_COLOURS[position % NODE_COLOURS.len()]
 }
 
-/// Returns the whole `<svg>` element.
+/// Renders the `<svg>` element.
 pub fn chart(report: &Report) -> String {
     let last_recovery = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(0.0, f64::max);
     let end_s = (report.timeline.len() as f64).max(last_recovery).max(1.0);
@@ -57,7 +58,7 @@ pub fn chart(report: &Report) -> String {
     chart.svg
 }
 
-/// Returns the drawing as a file of its own, with the style sheet in it.
+/// Renders the chart as a standalone file with an embedded stylesheet.
 pub fn picture(report: &Report) -> String {
     let chart = chart(report);
     match chart.split_once('\n') {
@@ -136,7 +137,7 @@ impl Chart<'_> {
         self.svg.push_str("</svg>\n");
     }
 
-    /// Draws a band for each failure. Call this before the curves are drawn, so that they lie on top.
+    /// Draws a band for each failure. Call this before drawing the curves so that they appear on top.
     fn bands(&mut self) {
         for failure in &self.report.failures {
             let (from, until) = (failure.from_s, failure.until_s.unwrap_or(self.end_s));
@@ -152,7 +153,7 @@ impl Chart<'_> {
         let panel = self.throughput_panel();
         let timeline = self.report.timeline.clone();
         let highest = timeline.iter().map(|second| second.completed).max().unwrap_or(0).max(1);
-        // Leave a little room at the top for the labels of the failures.
+        // Leave headroom for the failure labels.
         let top = round_up(highest as f64 * 1.15);
         self.text(LEFT, panel.top - 12.0, "title", "Answers a second, in the colours of the nodes");
         for step in 0..=4 {
@@ -206,7 +207,7 @@ impl Chart<'_> {
             (|second| second.p99, "curve p99", "slowest 1 %"),
         ];
         for (position, (pick, class, name)) in curves.into_iter().enumerate() {
-            // Break the curve at each second without an answer.
+            // Break the curve at seconds with no responses.
             for stretch in timeline.split(|second| pick(second).is_none()).filter(|stretch| !stretch.is_empty()) {
                 let points: Vec<String> = stretch
                     .iter()
@@ -265,7 +266,7 @@ impl Chart<'_> {
         }
     }
 
-    /// Explains the colours of the lanes.
+    /// Draws the legend for the node lanes.
     fn legend(&mut self) {
         let (upper, lower) = (LANES_TOP - 20.0, LANES_TOP - 9.0);
         let entries = [
@@ -283,8 +284,8 @@ impl Chart<'_> {
         self.text(x + 14.0, lower - 1.0, "tick", "an election");
     }
 
-    /// The times in which a node was the coordinator: from each election that it won until the next one, except while the node was away. If
-    /// no other node replaced it, it leads again when it is back.
+    /// Returns the spans in which a node was coordinator: from each election it won until the next election, excluding
+    /// its downtime. A coordinator that was not replaced resumes after recovery.
     fn times_as_coordinator(&self, node: NodeId) -> Vec<(f64, f64)> {
         let elections = &self.report.elections;
         let won = elections.iter().enumerate().filter(|(_, election)| election.coordinator() == node);
@@ -305,7 +306,8 @@ impl Chart<'_> {
         times_as_coordinator
     }
 
-    /// Draws a label for each failure and a line for each election. Call this after the curves are drawn, so that the marks lie on top.
+    /// Draws a label for each failure and a line for each election. Call this after drawing the curves so that the
+    /// markers appear on top.
     fn marks(&mut self) {
         let top = self.throughput_panel().top;
         for failure in &self.report.failures {
@@ -355,7 +357,7 @@ fn short_number(value: f64) -> String {
     if value.fract().abs() < 1e-9 { format!("{value:.0}") } else { format!("{value:.1}") }
 }
 
-/// Escapes text for HTML and SVG, also within attributes.
+/// Escapes text for HTML and SVG, including attribute values.
 pub fn escape(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut escaped, character| {
         match character {
@@ -379,13 +381,14 @@ mod tests {
     fn the_drawing_marks_each_failure_and_election_and_closes_its_elements() {
         let svg = chart(&fixed());
         assert_eq!(svg.matches("class=\"band\"").count(), 2, "one band in each panel");
-        // One line in each of the three panels, and one in the legend. The first election was before the load, so it has none.
+        // One line in each of the three panels, plus one in the legend. The first election precedes the load and has no
+        // line.
         assert_eq!(svg.matches("class=\"election\"").count(), 4);
         assert!(svg.contains(">node 1 failed</text>") && svg.contains(">coordinator</text>"));
         for element in ["rect", "text", "svg", "pattern"] {
             let opened = svg.matches(&format!("<{element} ")).count();
             let closed = svg.matches(&format!("</{element}>")).count();
-            // The only rectangle inside the pattern closes itself.
+            // The rectangle inside the pattern is self-closing.
             let closes_itself = usize::from(element == "rect");
             assert_eq!(opened, closed + closes_itself, "{element}");
         }

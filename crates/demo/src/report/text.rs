@@ -1,4 +1,4 @@
-//! Prints the whole report for people, as plain text of at most 80 columns.
+//! The full report as plain text, at most 80 columns wide.
 
 use std::fmt::Write;
 
@@ -31,8 +31,7 @@ impl Page {
     }
 }
 
-/// Wraps a paragraph between words, to lines of at most `columns`. The first line starts with `prefix`, and the others are indented to
-/// match.
+/// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`.
 pub fn wrapped(prefix: &str, text: &str, columns: usize) -> String {
     let width = |text: &str| text.chars().count();
     let mut lines = prefix.to_owned();
@@ -52,7 +51,7 @@ pub fn wrapped(prefix: &str, text: &str, columns: usize) -> String {
     lines
 }
 
-/// The first lines of the report: what runs, and the seed. The demo prints them before the load begins.
+/// Renders the run settings and seed, which the demo also prints before the load starts.
 pub fn header(tool: &Tool, host: &Host, run: &Run) -> String {
     let mut page = Page::default();
     page.line(format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id));
@@ -75,12 +74,12 @@ pub fn header(tool: &Tool, host: &Host, run: &Run) -> String {
     page.text
 }
 
-/// The whole report, as `report.txt` has it.
+/// Renders the contents of `report.txt`.
 pub fn page(report: &Report) -> String {
     header(&report.tool, &report.host, &report.run) + &body(report)
 }
 
-/// The report without its header.
+/// Renders the report without its header.
 pub fn body(report: &Report) -> String {
     let mut page = Page::default();
     if report.run.partial {
@@ -152,7 +151,7 @@ fn summary(page: &mut Page, report: &Report) {
     row("Load-balancing decisions", grouped(decisions.total), chosen_by);
 }
 
-/// The result of the rights proof in one line.
+/// Summarizes the rights proof in one line.
 pub fn rights_in_short(rights: &RightsProof) -> String {
     let RightsProof { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
     let (granted, spent) = (plural(*granted, "view"), grouped(*spent));
@@ -207,7 +206,7 @@ fn thresholds(page: &mut Page, report: &Report) {
     }
 }
 
-/// The value that the run reached, in the unit of its threshold.
+/// Formats the measured value in the threshold's unit.
 pub fn value(threshold: &ThresholdRow) -> String {
     let measured = |value: f64| match threshold.expression.split(['<', '>', '=']).next().map(str::trim) {
         Some("success_rate") => format!("{value:.4}"),
@@ -217,8 +216,8 @@ pub fn value(threshold: &ThresholdRow) -> String {
     threshold.value.map_or_else(|| "no sample".to_owned(), measured)
 }
 
-/// The quantiles for which the report counts the samples above them, each with the share of samples there. With few samples above it, a
-/// quantile is unreliable.
+/// Percentiles and the fraction of samples above each. The report shows these sample counts because a percentile with
+/// few samples above it is unreliable.
 const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
 
 fn latencies(page: &mut Page, report: &Report) {
@@ -352,12 +351,12 @@ fn elections(page: &mut Page, report: &Report) {
     }
 }
 
-/// Formats a time in seconds since the load began, such as `t=+2.00 s`.
+/// Formats seconds since the load started, e.g. `t=+2.00 s`.
 pub fn moment(at_s: f64) -> String {
     if at_s < 0.0 { "before the load".to_owned() } else { format!("t={at_s:+.2} s") }
 }
 
-/// Formats an election, for the report and for the lines that are printed during the run.
+/// Formats an election for the report and the live output.
 pub fn election(election: &Election) -> String {
     format!("{}  {}", moment(election.at_s), election.result)
 }
@@ -458,7 +457,7 @@ fn closing(page: &mut Page, report: &Report) {
     page.line(format!("  ./run_demo.sh --rate {rate}    a user's view of a stall"));
 }
 
-/// A round number of requests per second that the cluster can keep up with even while a node is away: at most two thirds of the measured
+/// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured
 /// throughput.
 fn comfortable_rate(requests_per_sec: f64) -> f64 {
     let most = (requests_per_sec * 2.0 / 3.0).max(1.0);
@@ -480,7 +479,7 @@ pub fn figure(value: f64) -> String {
     }
 }
 
-/// Formats a share in per cent. Only a share of exactly 1 gives 100 %.
+/// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
 pub fn share(part: f64) -> String {
     let per_cent = if part < 1.0 { (part * 10_000.0).floor() / 100.0 } else { 100.0 };
     format!("{per_cent:.2} %")

@@ -1,8 +1,9 @@
-//! `--op share`: owners seal pictures for a few readers with a small number of views, and the readers race for these views while nodes
-//! fail.
+//! The `--op share` workload: owners seal images for a few recipients with small view quotas, and the recipients race
+//! for those views while nodes fail.
 //!
-//! Every client is a user. A reader has several requests in flight, as if asking from several devices at the same time, and asks for more
-//! views than there are. So a refusal may be the right answer. [`plan`] decides who may open which picture. [`proof`] checks the result.
+//! Every client is a user. A recipient keeps several requests in flight, as if from several devices, and requests more
+//! views than its quota allows, so a denial can be the correct response. [`plan`] assigns rights to users, and
+//! [`proof`] verifies the result.
 
 pub mod plan;
 pub mod reconcile;
@@ -33,36 +34,35 @@ use crate::verifier::same_bytes;
 use plan::{SharePlan, Shelf};
 use reconcile::{Account, Asked, RightsProof};
 
-/// Requests that a client has in flight at the same time.
+/// Number of concurrent requests per client.
 pub const LANES: u32 = 4;
-/// How many calls are in flight at the same time before and after the load.
+/// Concurrency limit for setup and verification calls.
 const CALLS_IN_FLIGHT: usize = 16;
-/// How long the invitation for a user is valid.
 const INVITED_FOR_MS: u64 = 60_000;
-/// How long a reader waits until somebody else has sealed the first picture.
+/// How long a recipient waits for another client to seal the first image.
 const FIRST_PICTURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a request with unknown outcome is repeated after the run.
+/// How long a request with an unknown outcome is retried after the run.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between two repetitions of such a request.
+/// Delay between those retries.
 const SETTLE_PAUSE: Duration = Duration::from_millis(200);
 
-/// The state that all clients share in a run with `--op share`.
+/// State shared by all clients in an `--op share` run.
 pub struct Share {
     plan: SharePlan,
     cluster: Cluster,
-    /// The users, one for each client.
+    /// One user per client.
     users: Vec<Arc<Signer>>,
     pictures: Vec<Picture>,
     state: Mutex<State>,
-    /// Number of images that are sealed so far. Readers without an image to open wait until it changes.
+    /// Number of images sealed so far. Recipients with no image to open wait for it to change.
     sealed: watch::Sender<usize>,
 }
 
 struct State {
     shelf: Shelf,
-    /// The sealed images by number.
+    /// Sealed images by index.
     images: BTreeMap<u32, Arc<Image>>,
-    /// The results of the views, by image and then by client.
+    /// Outcomes of view requests, keyed by image and then by client.
     asked: BTreeMap<u32, BTreeMap<u32, Asked>>,
 }
 
@@ -71,36 +71,33 @@ struct Image {
     picture: Picture,
 }
 
-/// The answer to one request.
+/// The response to one workload request.
 pub struct Answered {
-    /// The kind of the request. For a view it also says whether the view was denied.
+    /// The request kind. For a view, also indicates whether it was denied.
     pub kind: Kind,
     pub node: NodeId,
-    /// How long the node worked on the request, by its own measure. Zero if it does not say.
+    /// Processing time reported by the node, or zero if it reported none.
     pub job_time: Duration,
-    /// Bytes that were sent.
+    /// Bytes sent.
     pub bytes_in: u64,
-    /// Bytes that came back.
+    /// Bytes received.
     pub bytes_out: u64,
     pub attempts: Vec<Attempt>,
-    /// The answer to check. `None` if the view was denied.
+    /// The data to verify, or `None` if the view was denied.
     pub check: Option<ToCheck>,
 }
 
-/// A sealed picture, and the original that it must contain.
+/// A sealed image and the original that it must contain.
 pub struct ToCheck {
     pub sealed: Bytes,
     pub picture: Picture,
     pub work: Work,
-    /// The key that the reader got. `None` for a new seal, which is checked with the cluster's key.
+    /// The key released to the recipient. `None` for a newly sealed image, which is verified with the cluster key.
     pub key: Option<DataKey>,
 }
 
 impl Share {
-    /// Registers a user for each client.
-    ///
-    /// # Errors
-    /// A user cannot be registered.
+    /// Registers one user per client.
     pub async fn begin(plan: SharePlan, cluster: Cluster, pictures: Vec<Picture>, run_id: &str) -> Result<Share> {
         let about = cluster.identity().await.context("the cluster does not say who it is")?;
         let registering = (0..plan.clients).map(async |number| {
@@ -120,10 +117,10 @@ impl Share {
         self.state.lock()
     }
 
-    /// Decides whether this request seals an image or asks for a view of one. For a view, waits until there is an image to ask for.
+    /// Chooses whether this request seals or views an image. For a view, waits until an image is available.
     ///
     /// # Errors
-    /// Nobody has sealed an image in time.
+    /// Fails if no image is sealed before the timeout.
     pub async fn next(&self, client: u32, turn: u32) -> Result<Next, Refused> {
         if let Some(image) = self.plan.sealed_by(client, turn) {
             return Ok(Next::Seal(image));
@@ -147,10 +144,10 @@ impl Share {
         Ok(Next::View(image))
     }
 
-    /// Sends the request that [`next`](Share::next) has chosen.
+    /// Sends the request chosen by [`next`](Share::next).
     ///
     /// # Errors
-    /// The request got no answer, or an impossible one.
+    /// Fails if the response is missing or invalid.
     pub async fn send(&self, next: Next, planned: &Planned) -> Result<Answered, Refused> {
         match next {
             Next::Seal(image) => self.seal(image, planned).await,
@@ -222,7 +219,7 @@ impl Share {
                 self.note_denial(number, planned.client, planned.id);
                 (Kind::Refusal, why.reason().len() as u64, None)
             }
-            // The request stays among those with unknown outcome, and is repeated after the run.
+            // The outcome stays unknown, so the request is retried after the run.
             Err(error) => return Err(refused(error.code(), error.to_string())),
         };
         let node =
@@ -252,7 +249,8 @@ impl Share {
         });
     }
 
-    /// Repeats the requests with unknown outcome under the same ids. The cluster does not carry out an id twice, so no view is spent again.
+    /// Retries requests with unknown outcomes under their original IDs. The cluster deduplicates by ID, so no view is
+    /// spent twice.
     async fn settle(&self) {
         let unknown: Vec<(u32, u32, RequestId)> = {
             let state = self.state();
@@ -273,7 +271,7 @@ impl Share {
                 let secret = std::iter::once(reader.secret());
                 match sharing::ask(&self.cluster, reader, secret, &image.file, id).await.1 {
                     Ok(ViewAnswer::Released(_, released)) => {
-                        // Count the key as released only if it opens the picture.
+                        // Count the key as released only if it unseals the image.
                         let open = tokio::task::spawn_blocking(move || {
                             let opened = image.file.open(&released).map_err(|error| error.to_string())?;
                             same_bytes(&opened, &image.picture.bytes)
@@ -292,7 +290,7 @@ impl Share {
         futures::stream::iter(settling).buffer_unordered(CALLS_IN_FLIGHT).collect::<()>().await;
     }
 
-    /// Fetches the cluster's account of each image, as its owner may, and compares it with what the readers got.
+    /// Fetches each image's audit report as its owner and reconciles it with the recipients' outcomes.
     pub async fn prove(&self) -> RightsProof {
         self.settle().await;
         let (images, mut asked) = {
@@ -321,12 +319,12 @@ impl Share {
     }
 }
 
-/// The choice for one request.
+/// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Seals the image with this number.
+    /// Seals the image with this index.
     Seal(u32),
-    /// Asks for a view of the image with this number.
+    /// Requests a view of the image with this index.
     View(u32),
 }
 
@@ -339,7 +337,7 @@ fn to_check(image: &Image, released: &Released) -> ToCheck {
     }
 }
 
-/// Turns the nodes that were asked into attempts. Each node before the last one sent the reader on, or did not answer.
+/// Converts a request's route into attempts. Every node but the last either redirected the request or did not respond.
 fn attempts(route: &[Option<NodeId>], took: Duration) -> Vec<Attempt> {
     let last = route.len().saturating_sub(1);
     let attempt = |(place, node): (usize, &Option<NodeId>)| Attempt {
@@ -352,7 +350,7 @@ fn attempts(route: &[Option<NodeId>], took: Duration) -> Vec<Attempt> {
     route.iter().enumerate().map(attempt).collect()
 }
 
-/// Registers the signer as a user. If the cluster requires an invitation, gets one with the admin token first.
+/// Registers the signer as a user, first creating an invitation with the admin token if the cluster requires one.
 async fn register(cluster: &Cluster, signer: &Signer, name: &str, needs_invitation: bool) -> Result<()> {
     let invitation = match needs_invitation {
         true => Some(cluster.invite(fresh_id(), INVITED_FOR_MS, None).await?.invitation),

@@ -1,30 +1,31 @@
-//! Decides who seals which image for whom, and which image a reader asks for next: **pure**. It depends only on the seed and the order of
-//! events.
+//! Pure planning for the share workload: assigns owners and recipients to images, and selects each recipient's next
+//! image. Deterministic for a given seed and event order.
 
 use std::collections::BTreeMap;
 
 const MAX_IMAGES_PER_OWNER: u32 = 20;
 const MAX_READERS: u32 = 16;
-/// A reader gets from one to this many views of an image.
+/// Each recipient gets between one and this many views of an image.
 const MAX_VIEWS: u64 = 5;
-/// How many requests a reader sends for each view that it has of an image, before it turns to the next image. The surplus ones must be
+/// Requests that a recipient sends per granted view before moving to the next image. The excess requests must be
 /// denied.
 const ATTEMPTS_PER_VIEW: u64 = 2;
-/// About one in this many requests is for an image to which the reader has no right.
+/// About one in this many requests targets an image that the client has no right to view.
 const UNAUTHORIZED_EVERY: u64 = 10;
 
-/// Decides what the clients of a run do. Each client is a user, and the first few also own images.
+/// The workload plan for a run. Every client is a user, and the first few also own images.
 #[derive(Clone, Copy, Debug)]
 pub struct SharePlan {
     pub seed: u64,
     /// Number of client actors.
     pub clients: u32,
-    /// Requests of each client.
+    /// Number of requests per client.
     pub requests_each: u32,
 }
 
 impl SharePlan {
-    /// Number of clients that own images: a tenth of all, from 2 to 20. With two owners, everybody finds an image of somebody else.
+    /// Number of clients that own images: a tenth of all clients, clamped to between 2 and 20. Two owners guarantee
+    /// that every client can request another user's image.
     pub fn owners(&self) -> u32 {
         (self.clients / 10).clamp(2, 20).min(self.clients)
     }
@@ -33,18 +34,18 @@ impl SharePlan {
         (self.requests_each / 10).clamp(1, MAX_IMAGES_PER_OWNER)
     }
 
-    /// Number of images.
+    /// Total number of images.
     pub fn images(&self) -> u32 {
         self.owners() * self.images_per_owner()
     }
 
-    /// The client that owns an image.
+    /// Returns the client that owns `image`.
     pub fn owner(&self, image: u32) -> u32 {
         image % self.owners()
     }
 
-    /// The image that the client seals with this request. `None` if the request is a view. Owners seal during the first three quarters of
-    /// their requests.
+    /// Returns the image that this request seals, or `None` if the request is a view. Owners seal during the first
+    /// three quarters of their requests.
     pub fn sealed_by(&self, client: u32, turn: u32) -> Option<u32> {
         let every = (self.requests_each / 4 * 3 / self.images_per_owner()).max(1);
         let number = turn / every;
@@ -52,7 +53,7 @@ impl SharePlan {
         is_seal.then(|| number * self.owners() + client)
     }
 
-    /// The readers of an image, each with the number of views.
+    /// Returns the view quota of each recipient of `image`.
     pub fn rights(&self, image: u32) -> BTreeMap<u32, u64> {
         let readers = self.clients.div_ceil(self.owners()).clamp(1, MAX_READERS).min(self.clients - 1);
         let start = u64::from(image) * u64::from(readers) + u64::from(image / self.owners());
@@ -61,7 +62,7 @@ impl SharePlan {
         others.take(readers as usize).map(|client| (client, 1 + self.draw(&[1, image, client]) % MAX_VIEWS)).collect()
     }
 
-    /// A pseudo-random number that depends only on the seed and the numbers in `from`.
+    /// Derives a pseudorandom number from the seed and the given inputs.
     fn draw(&self, from: &[u32]) -> u64 {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"image-cloud demo share").update(&self.seed.to_le_bytes());
@@ -72,11 +73,11 @@ impl SharePlan {
     }
 }
 
-/// The images that can be opened, and how often each reader has asked for them.
+/// Selects images to view, tracking the sealed images and each recipient's request count.
 #[derive(Debug)]
 pub struct Shelf {
     plan: SharePlan,
-    /// The sealed images in the order of their sealing, each with its readers and their views.
+    /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
     attempts: BTreeMap<(u32, u32), u64>,
 }
@@ -86,12 +87,12 @@ impl Shelf {
         Shelf { plan, sealed: Vec::new(), attempts: BTreeMap::new() }
     }
 
-    /// Adds an image, which readers can ask for from now on.
+    /// Makes an image available for view requests.
     pub fn add(&mut self, image: u32) {
         self.sealed.push((image, self.plan.rights(image)));
     }
 
-    /// The image that the client asks for next. `None` as long as there are no images but the client's own.
+    /// Returns the client's next image to request, or `None` until another client has sealed one.
     pub fn next(&mut self, client: u32, turn: u32) -> Option<u32> {
         let random = self.plan.draw(&[2, client, turn]);
         let pick = |from: &[u32]| (!from.is_empty()).then(|| from[(random / UNAUTHORIZED_EVERY) as usize % from.len()]);

@@ -1,5 +1,5 @@
-//! Compares the cluster's account of each image, as its owner gets it after the run, with what the readers got: **pure**. A single fault
-//! makes the run fail.
+//! Pure reconciliation of each image's audit report, fetched by its owner after the run, with the outcomes that
+//! recipients observed. Any discrepancy fails the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,76 +8,76 @@ use image_cloud_base::protocol::rights::ImageAction;
 use image_cloud_client::sharing::audit::{self, ReportedImage};
 use serde::Serialize;
 
-/// How many faults are described in words.
+/// Maximum number of faults that get a descriptive message.
 const MAX_FAULT_TEXTS: usize = 10;
 
-/// The results of one reader's requests for one image.
+/// Outcomes of one recipient's view requests for one image.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
-    /// Requests that got a key.
+    /// Requests that received a key.
     pub released: BTreeSet<RequestId>,
-    /// Number of requests that were denied.
+    /// Number of denied requests.
     pub denied: u64,
-    /// Requests whose outcome nobody knows.
+    /// Requests with an unknown outcome.
     pub unknown: BTreeSet<RequestId>,
 }
 
-/// One image from three sides: what the owner granted, what the readers got, and what the cluster says.
+/// The three records to reconcile for one image: the owner's grants, the recipients' outcomes and the cluster's report.
 #[derive(Clone, Debug)]
 pub struct Account {
-    /// Number of the image in the run.
+    /// Index of the image within the run.
     pub number: u32,
-    /// The readers to whom the owner gave views, with the number of these views.
+    /// Views granted by the owner, per recipient.
     pub given: BTreeMap<UserId, u64>,
-    /// The results of each reader's requests.
+    /// Request outcomes, per recipient.
     pub asked: BTreeMap<UserId, Asked>,
-    /// The cluster's account of the image, or the reason why it gave none.
+    /// The cluster's audit report, or the error from fetching it.
     pub told: Result<ReportedImage, String>,
 }
 
-/// The result for all images together. If `granted = left + spent + revoked + burnt + leased` does not hold, views were lost.
+/// Reconciliation totals across all images. Views were lost unless `granted = left + spent + revoked + burnt + leased`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RightsProof {
     pub images: u64,
-    /// Views that were ever granted.
+    /// Total views granted.
     pub granted: u64,
-    /// Views that can still be spent.
+    /// Views remaining.
     pub left: u64,
-    /// Views that were spent.
+    /// Views spent.
     pub spent: u64,
-    /// Views that owners took back.
+    /// Views revoked by owners.
     pub revoked: u64,
-    /// Views that readers gave up.
+    /// Views forfeited by recipients.
     pub burnt: u64,
-    /// Views that were paid in advance, to open images without the cluster.
+    /// Views reserved for offline use.
     pub leased: u64,
-    /// Keys that readers got, each for a request of its own.
+    /// Keys released to recipients, one per distinct request.
     pub keys_released: u64,
-    /// Requests for a view that were denied.
+    /// Denied view requests.
     pub refused: u64,
-    /// Keys that exceed the granted views, or have no entry in the audit chain. Must be 0.
+    /// Keys released beyond the quota or without an audit entry. Must be 0.
     pub overspent: u64,
-    /// Views that are missing in the sum, or were spent although nobody got a key. Must be 0.
+    /// Views that are unaccounted for, or were spent without a key being received. Must be 0.
     pub lost: u64,
-    /// Readers who were denied an image although they have views of it left. Must be 0.
+    /// Recipients that were denied despite having views left. Must be 0.
     pub refused_wrongly: u64,
-    /// Requests whose outcome nobody knows, and images about which the cluster said nothing. Must be 0.
+    /// Requests with an unknown outcome, plus images without an audit report. Must be 0.
     pub unanswered: u64,
-    /// Images whose audit chain is broken, or does not begin with the rights that the owner gave. Must be 0.
+    /// Images whose audit chain is broken or does not start with the rights that the owner granted. Must be 0.
     pub broken_chains: u64,
-    /// The first faults, described in words.
+    /// Messages for the first few faults.
     pub faults: Vec<String>,
 }
 
 impl RightsProof {
-    /// Adds up the accounts of all images.
+    /// Reconciles every image and sums the results.
     pub fn of(accounts: &[Account]) -> RightsProof {
         let mut sum = RightsProof::default();
         accounts.iter().for_each(|account| sum.add(account));
         sum
     }
 
-    /// Whether there is no fault at all.
+    /// Returns `true` if no fault was found.
     pub const fn hold(&self) -> bool {
         self.overspent == 0
             && self.lost == 0
@@ -174,7 +174,7 @@ mod tests {
         RequestId([number; 16])
     }
 
-    /// The account of an image with one reader, who has spent two of three views and was never denied.
+    /// An image with one recipient, who spent two of three views and was never denied.
     fn account() -> Account {
         let rights = [(READER, 3)].into();
         let terms = WrapTerms { owner: UserId([1; 32]), rights, expires: None, leases_returnable: false };

@@ -1,5 +1,5 @@
-//! `demo tour`: the story of a locked photograph on a real cluster, step by step. It prints only what the cluster answered, and fails if an
-//! answer is not the expected one.
+//! `demo tour`: a step-by-step walkthrough of sharing an encrypted photo on a real cluster. It reports only actual
+//! cluster responses and fails on any unexpected one.
 
 mod p2p_steps;
 mod steps;
@@ -22,10 +22,10 @@ use transcript::Story;
 
 const NODES: u16 = 3;
 const UNAVAILABLE: u8 = 4;
-/// Directory for the keys of the people in the story. It lies in the cluster's own directory, and is removed with it.
+/// Key store for the tour's users. It is inside the cluster directory and is removed with it.
 const KEYS_DIRECTORY: &str = "keys";
 
-/// What becomes of one locked photograph: three readers, counted views and a coordinator that is killed, with the pictures
+/// Walk through sharing an encrypted photo: three recipients, view quotas and a coordinator failure, with images
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
 Examples:
@@ -36,15 +36,15 @@ In a terminal the cluster then stays, with a page of alice's pictures, until Ctr
 
 Exit codes: 0 everything was as told, 1 it was not, 4 no cluster, 130 (Ctrl-C) or 143 (SIGTERM) interrupted.")]
 pub struct Arguments {
-    /// Directory of the pictures and of index.html. Default: runs/TIME-ID.
+    /// Output directory for the images and index.html. Default: runs/TIME-ID.
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// Seed of the photograph.
+    /// Random seed for the generated photo.
     #[arg(long, default_value_t = 1, value_name = "SEED")]
     pub seed: u64,
 }
 
-/// Tells the story. It needs a tokio runtime.
+/// Runs the tour. Requires a tokio runtime.
 pub async fn run(arguments: Arguments) -> ExitCode {
     match tell_story(&arguments).await {
         Ok(code) => ExitCode::from(code),
@@ -60,7 +60,7 @@ async fn tell_story(arguments: &Arguments) -> Result<u8> {
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut story = Story::new(&directory);
-    // However the story ends, dropping `stage` ends the cluster.
+    // Dropping the tour stops the cluster on every exit path.
     let mut stage = prepare_stage(arguments, &run_id, &directory, &mut story)?;
     let result = match signals.run_until_interrupted(stage.perform(arguments.seed)).await {
         Ok(result) => result.with_context(|| stage.story.place()),
@@ -77,7 +77,7 @@ async fn tell_story(arguments: &Arguments) -> Result<u8> {
     Ok(0)
 }
 
-/// Starts the cluster of the tour.
+/// Starts the tour's cluster.
 fn prepare_stage<'a>(arguments: &Arguments, run_id: &str, directory: &Path, story: &'a mut Story) -> Result<Stage<'a>> {
     let plan = ClusterPlan {
         nodes: NODES,

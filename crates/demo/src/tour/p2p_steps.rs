@@ -1,4 +1,5 @@
-//! The steps between two people: bob fetches the file from alice's machine, and a user without a right asks alice for views.
+//! The user-to-user steps of the tour: Bob downloads the file from Alice's machine, and an unauthorized user requests
+//! views from Alice.
 
 use std::fs;
 use std::ops::ControlFlow;

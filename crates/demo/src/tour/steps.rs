@@ -1,4 +1,4 @@
-//! The steps of the tour, with a function for each.
+//! The tour's steps, one method per step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,14 +34,14 @@ use crate::terminal::print;
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
 const MORE_VIEWS: u64 = 2;
-/// Preferred port of the gallery page. If it is taken, the page uses one of the next ports.
+/// Preferred gallery port. If it is in use, the following ports are tried.
 const GALLERY_PORT: u16 = 7300;
 const LEASED_FOR: Duration = Duration::from_secs(3600);
-/// Position of the header byte that the tour changes. It lies in the part that the cluster has encrypted, in the first user's number of
-/// views.
+/// Offset of the header byte that the tour tampers with. It is in the cluster-encrypted section, within the first
+/// user's view quota.
 const CHANGED_BYTE: usize = 140;
 
-/// The cluster of the tour, and everything else that its steps need.
+/// The tour's cluster and the context shared by its steps.
 pub struct Stage<'a> {
     pub(super) own: OwnCluster,
     cluster: Cluster,
@@ -50,16 +50,16 @@ pub struct Stage<'a> {
     pub(super) story: &'a mut Story,
 }
 
-/// The users in the story.
+/// The users in the tour.
 pub(super) struct People {
     pub alice: Arc<Person>,
     pub bob: Arc<Person>,
     pub carol: Arc<Person>,
-    /// A registered user to whom alice has given nothing.
+    /// A registered user with no rights to Alice's photo.
     pub mallory: Arc<Person>,
 }
 
-/// Alice's photograph, before and after it was sealed.
+/// Alice's photo, in original and sealed form.
 pub(super) struct Photo {
     pub picture: Picture,
     pub sealed: SealedFile,
@@ -86,7 +86,7 @@ impl<'a> Stage<'a> {
         Stage { own, cluster, observer, keys, story }
     }
 
-    /// Performs all steps. Returns alice, whose pictures the gallery shows afterwards.
+    /// Runs all steps and returns Alice's session, for serving her gallery afterward.
     pub async fn perform(&mut self, seed: u64) -> Result<Arc<Person>> {
         self.a_cluster_begins().await?;
         let people = self.people_register().await?;
@@ -109,7 +109,7 @@ impl<'a> Stage<'a> {
         Ok(people.alice)
     }
 
-    /// Starts the nodes again and serves alice's gallery, until the caller drops the future.
+    /// Restarts the nodes and serves Alice's gallery until the future is dropped.
     pub async fn stay(&mut self, alice: Arc<Person>) -> Result<()> {
         for node in 1..=NODES {
             self.own.restart(NodeId(node))?;
@@ -194,7 +194,7 @@ impl<'a> Stage<'a> {
             seen.height,
             size(answer.image.len() as u64)
         ));
-        // A chat program's copy has lost the hidden original but still shows the cover, by which it is recognised.
+        // Recompression by a chat app destroys the hidden original but preserves the cover, which identifies the copy.
         let copy = recompressed(&answer.image)?;
         let refusal = SealedFile::of(copy, Limits::default()).err().context("a recompressed copy is still locked")?;
         ensure!(refusal == ImageError::ChangedCopy, "a recompressed copy does not show the cover: {refusal}");
@@ -205,8 +205,8 @@ impl<'a> Stage<'a> {
         Ok(Photo { picture, sealed })
     }
 
-    /// Opens a picture, which must succeed. Checks that the original is the one that alice sealed, and that the reader's right is `wanted`
-    /// afterwards.
+    /// Opens the photo, expecting success. Verifies that it matches Alice's original and that the recipient's right
+    /// then equals `wanted`.
     pub(super) async fn must_open(&self, reader: &Person, photo: &Photo, wanted: Right) -> Result<Vec<u8>> {
         let opened = reader.open_picture(&photo.sealed).await?;
         let right = opened.right.context("the cluster does not say what is left")?;
@@ -217,7 +217,7 @@ impl<'a> Stage<'a> {
         Ok(original)
     }
 
-    /// Tries to open a picture, which must be denied. Returns the reason.
+    /// Tries to open the photo, expecting a denial, and returns the reason.
     async fn must_be_denied(&self, reader: &Person, photo: &Photo) -> Result<String> {
         match reader.open_picture(&photo.sealed).await {
             Err(PeopleError::Denied { why, .. }) => Ok(why),
@@ -256,7 +256,7 @@ impl<'a> Stage<'a> {
         self.story.picture("bob-denied.png", &photo.sealed.bytes, "What bob's program saves instead")
     }
 
-    /// Asks the cluster, as alice, for its account of the photograph.
+    /// Fetches the photo's audit report as Alice.
     async fn account(&self, people: &People, photo: &Photo) -> Result<ReportedImage> {
         Ok(people.alice.told(&photo.sealed).await?)
     }
@@ -414,7 +414,7 @@ impl<'a> Stage<'a> {
                 people.name_of(*user)
             ));
         }
-        // A change of one byte in any entry must break the chain.
+        // Modifying any entry must break the chain.
         let mut altered = told;
         if let Some(entry) = altered.audit.first_mut() {
             entry.at = Date(entry.at.0 + 1);
@@ -453,7 +453,7 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Opens the photograph, and checks that it is the one that alice sealed.
+/// Unseals the photo and verifies that it matches Alice's original.
 fn open_original(photo: &Photo, released: &Released) -> Result<Vec<u8>> {
     let opened = photo.sealed.open(released)?;
     check_original(photo, &opened, released)?;
@@ -466,18 +466,18 @@ fn check_original(photo: &Photo, opened: &[u8], released: &Released) -> Result<(
     Ok(())
 }
 
-/// The sealed picture as a chat program would pass it on: recompressed as a JPEG.
+/// Re-encodes the sealed image as a JPEG, as a chat app would.
 fn recompressed(sealed: &[u8]) -> Result<Bytes> {
     let mut file = std::io::Cursor::new(Vec::new());
     image::load_from_memory(sealed)?.to_rgb8().write_to(&mut file, image::ImageFormat::Jpeg)?;
     Ok(file.into_inner().into())
 }
 
-/// The sealed picture with one bit of its header changed. It is encoded again without loss.
+/// Flips one header bit in the sealed image and re-encodes it losslessly.
 fn with_changed_header(sealed: &SealedFile) -> Result<Bytes> {
     let banner_rows = image_cloud_image::inspect(&sealed.bytes, &sealed.limits)?.banner_rows as usize;
     let mut pixels = image::load_from_memory_with_format(&sealed.bytes, image::ImageFormat::Png)?.to_rgb8();
-    // Below the banner each sample carries four bits. The upper half of a byte comes first.
+    // Below the banner, each sample carries four bits, high nibble first.
     let sample = banner_rows * pixels.width() as usize * 3 + 2 * CHANGED_BYTE;
     *pixels.get_mut(sample).context("the locked picture has no such sample")? ^= 1;
     let mut file = std::io::Cursor::new(Vec::new());

@@ -1,4 +1,4 @@
-//! Collects the steps of the tour with their texts and pictures. Prints each of them at once, and writes all of them to a page at the end.
+//! Tour narration: prints each step's text and images as it runs, and writes them to an HTML page at the end.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -14,7 +14,7 @@ use crate::terminal;
 const STYLE: &str = include_str!("tour.css");
 const PAGE: &str = "index.html";
 
-/// The steps so far.
+/// Prints and records the tour's steps.
 #[derive(Debug)]
 pub struct Story {
     directory: PathBuf,
@@ -36,7 +36,7 @@ struct Figure {
 }
 
 impl Story {
-    /// Begins a story, whose pictures and page go to `directory`.
+    /// Creates a narrator that writes its images and page to `directory`.
     pub fn new(directory: &Path) -> Story {
         Story { directory: directory.to_owned(), steps: Vec::new(), pictures: 0 }
     }
@@ -46,7 +46,7 @@ impl Story {
         print(&format!("\n{}. {title}\n", self.steps.len()));
     }
 
-    /// Tells what happened in this step.
+    /// Prints a paragraph and appends it to the current step.
     pub fn say(&mut self, text: impl Into<String>) {
         let text = text.into();
         print(&(wrapped("   ", &text, terminal::columns()) + "\n"));
@@ -55,10 +55,7 @@ impl Story {
         }
     }
 
-    /// Writes a picture of this step to a file. The file name begins with the picture's number.
-    ///
-    /// # Errors
-    /// The file cannot be written. The error names it.
+    /// Saves an image for the current step. The file name is prefixed with a sequence number.
     pub fn picture(&mut self, name: &str, bytes: &[u8], caption: &str) -> Result<()> {
         self.pictures += 1;
         let file = format!("{}-{name}", self.pictures);
@@ -71,17 +68,14 @@ impl Story {
         Ok(())
     }
 
-    /// The number and title of the current step, for error messages.
+    /// Returns the current step's number and title, for error context.
     pub fn place(&self) -> String {
         self.steps
             .last()
             .map_or_else(|| "at the start".to_owned(), |step| format!("step {} ({})", self.steps.len(), step.title))
     }
 
-    /// Writes the page and returns its path. If the tour failed, `failure` is the reason, which the page then shows.
-    ///
-    /// # Errors
-    /// The file cannot be written. The error names it.
+    /// Writes the HTML page and returns its path. If the tour failed, the page shows `failure` as the reason.
     pub fn finish(&self, failure: Option<&str>) -> Result<PathBuf> {
         let path = self.directory.join(PAGE);
         fs::write(&path, self.page(failure)).with_context(|| format!("cannot write {}", path.display()))?;
@@ -119,7 +113,7 @@ impl Story {
     }
 }
 
-/// Prints and flushes a text. A closed output does not matter to the tour.
+/// Writes `text` to stdout and flushes, ignoring a closed stdout.
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());

@@ -1,7 +1,7 @@
-//! The one Huffman code of all data segments.
+//! The fixed Huffman code shared by all data segments.
 //!
-//! Samples are 0x20 to 0x2f, all equally frequent. Fifteen of them get 4 bits, so that a half byte is its own code; 0x2f gets 5,
-//! the filter byte (0) and the end of block 6 each:
+//! Samples range from 0x20 to 0x2f and are equally frequent. Fifteen of them use 4 bits, so that each nibble is its own
+//! code. 0x2f uses 5 bits, and the filter byte (0) and the end-of-block symbol use 6 each:
 //!
 //! ```text
 //! 0x20 … 0x2e   0000 … 1110
@@ -9,30 +9,30 @@
 //! filter byte   111110
 //! end of block  111111
 //! ```
-//! A half byte takes 4 1/16 bits on average, so the data grows by a factor of 1.016.
+//! A nibble takes 4 1/16 bits on average, so the data expands by a factor of 1.016.
 
 use std::sync::OnceLock;
 
 use crate::png::writer::Code;
 
-/// How many bits the codes of two samples have at most.
+/// Maximum combined code length of two samples, in bits.
 pub(crate) const PAIR_BITS: u32 = 10;
-/// The filter byte, as it is read from the least significant bit up.
+/// The code of the filter byte, LSB first.
 pub(crate) const FILTER: Code = Code { bits: 0b01_1111, length: 6 };
-/// The end of a block.
+/// The code of the end-of-block symbol.
 pub(crate) const END: Code = Code { bits: 0b11_1111, length: 6 };
 
-/// How each block begins: this code's lengths, as DEFLATE writes them (RFC 1951, 3.2.7). Every sealed file has these very bytes …
+/// The header of every block: the code lengths in DEFLATE encoding (RFC 1951, 3.2.7). Identical in all sealed files.
 pub(crate) const HEAD: [u8; 13] = *b"\x04\x00\x07\x0d\xc0\x30\x68\x52\xf8\x7c\xea\xdf\xdd";
-/// … and these bits after them.
+/// The bits of the block header that follow its last full byte.
 pub(crate) const HEAD_BITS: Code = Code { bits: 0b0010, length: 4 };
 
 pub(crate) struct Tables {
-    /// The two samples of a byte.
+    /// Maps a data byte to the combined code of its two samples.
     pub codes: [Code; 256],
-    /// The reverse of `codes`, by the next ten bits. The lower eight bits of an entry say how many of these ten bits make a byte, and the
-    /// upper eight bits are that byte. If the bits are no pair of samples, the entry says ten bits and the byte zero, and the seal does not
-    /// authenticate.
+    /// The inverse of `codes`, indexed by the next ten input bits. An entry's low byte is the number of bits consumed,
+    /// and its high byte is the decoded value. Invalid input consumes ten bits and decodes to zero, which later fails
+    /// authentication.
     pub pairs: [u16; 1 << PAIR_BITS],
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn tables() -> &'static Tables {
     TABLES.get_or_init(Tables::new)
 }
 
-/// The code of the sample that carries this half byte.
+/// Returns the code of the sample that carries this nibble.
 const fn sample(half: u16) -> Code {
     match half {
         15 => Code { bits: 0b0_1111, length: 5 },

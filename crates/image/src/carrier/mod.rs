@@ -1,16 +1,16 @@
-//! The picture that carries a seal: a banner, and below it the data, four bits a sample.
+//! The carrier image: a banner, followed by the sealed data at four bits per sample.
 //!
 //! ```text
-//! signature  IHDR (8-bit RGB)  icLS (rows of the banner)
-//! IDAT       the banner, compressed once for each size
-//! IDAT …     a segment of the data each: whole rows, at most 64 KiB of samples, either one stored block
-//!            or one block of Huffman codes and an empty stored block, so that each begins at a whole byte
-//! IDAT       an empty last block and the check sum
+//! signature  IHDR (8-bit RGB)  icLS (banner height in rows)
+//! IDAT       the banner, compressed once per size
+//! IDAT …     one data segment each: complete rows, at most 64 KiB of samples, as either one stored block
+//!            or one Huffman block plus an empty stored block, so that every segment is byte-aligned
+//! IDAT       an empty final block and the checksum
 //! IEND
 //! ```
-//! Since segments are independent of one another, the reader decodes four at a time. Any PNG reader sees an ordinary picture. If other
-//! software has rewritten the file without loss, its chunks are different. The data is then found through the *locator*, which stands in
-//! the lower halves of the first sixteen samples.
+//! Segments are independent, so the reader decodes several at a time. To any PNG decoder, the file is an ordinary
+//! image. If other software re-encodes it losslessly, the chunk structure changes. The data is then found through the
+//! *locator*, stored in the low nibbles of the first 16 samples.
 
 mod huffman;
 pub(crate) mod read;
@@ -21,15 +21,15 @@ use crate::error::ImageError;
 use crate::layout::WIDTHS;
 use crate::limits::Limits;
 
-/// The chunk that tells our own reader the rows of the banner: ancillary, private, not to be copied by editors.
+/// The PNG chunk that stores the banner height for the fast-path reader. It is ancillary, private and unsafe to copy.
 pub(crate) const LAYOUT_CHUNK: [u8; 4] = *b"icLS";
 
-/// The last bytes of an empty stored block. After it the stream is at a byte boundary.
+/// The trailing bytes of an empty stored block, which leaves the stream byte-aligned.
 pub(crate) const EMPTY_STORED: [u8; 4] = [0, 0, 0xff, 0xff];
-/// The longest stored block.
+/// Maximum length of a stored deflate block.
 const LONGEST_STORED: usize = 65_535;
 
-/// Where the banner and the data are in a sealed picture.
+/// The dimensions of the banner and data areas in a sealed image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub width: u32,
@@ -38,27 +38,27 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Bytes of data in a row.
+    /// Returns the number of data bytes per row.
     pub const fn row_bytes(&self) -> usize {
         self.width as usize * 3 / 2
     }
 
-    /// Bytes of a row as PNG has it: the samples, and a filter byte before them.
+    /// Returns the size of a PNG scanline: one filter byte plus the samples.
     pub const fn raw_row_bytes(&self) -> usize {
         self.width as usize * 3 + 1
     }
 
-    /// Rows of every segment but the last, which has what is left.
+    /// Returns the number of rows per segment. The last segment may have fewer.
     pub const fn rows_per_segment(&self) -> usize {
         LONGEST_STORED / self.raw_row_bytes()
     }
 
-    /// Bytes of data in every segment but the last.
+    /// Returns the number of data bytes per segment. The last segment may have fewer.
     pub const fn segment_bytes(&self) -> usize {
         self.rows_per_segment() * self.row_bytes()
     }
 
-    /// Bytes of data in the whole area.
+    /// Returns the capacity of the data area, in bytes.
     pub const fn data_bytes(&self) -> usize {
         self.data_rows as usize * self.row_bytes()
     }
@@ -68,8 +68,8 @@ impl Layout {
     }
 }
 
-/// Chooses the size of the picture for this many bytes. It is the smallest width at which the banner still has a good third of the height,
-/// so that people can read it in a thumbnail.
+/// Chooses the image dimensions for `data_bytes`: the smallest width at which the banner takes up at least a third of
+/// the height, so that it is legible in a thumbnail.
 pub(crate) fn plan<'a>(
     data_bytes: usize,
     cover: &'a Cover,
@@ -78,7 +78,7 @@ pub(crate) fn plan<'a>(
     let pixels = (data_bytes as u64 * 2).div_ceil(3);
     let number = WIDTHS.iter().position(|&width| u64::from(width).pow(2) >= pixels).unwrap_or(WIDTHS.len() - 1);
     let width = WIDTHS[number];
-    // The limits are checked before the banner is drawn. A banner has at most half as many rows as the picture has columns.
+    // Check the limits before rendering the banner, whose height is at most half the image width.
     let data_rows = u32::try_from(pixels.div_ceil(u64::from(width))).unwrap_or(u32::MAX).max(1);
     limits.check_pixels(width, data_rows.saturating_add(width / 2))?;
     let banner = cover.banner(number);

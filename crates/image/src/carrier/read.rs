@@ -1,5 +1,5 @@
-//! Reads sealed pictures. The segments of our own writer are read directly; a file that other software has rewritten is decoded as a
-//! picture.
+//! Reads sealed images. Files from this crate's writer take a fast path that reads the segments directly. Files
+//! re-encoded by other software are fully decoded.
 
 use image_cloud_base::protocol::job::SealForm;
 
@@ -16,27 +16,27 @@ use crate::png::writer::Code;
 use crate::png::{Chunks, SIGNATURE};
 use crate::probe::probe;
 
-/// A sealed picture whose data can be read.
+/// A sealed image opened for reading.
 #[derive(Debug)]
 pub(crate) struct Container<'a> {
     file: &'a [u8],
     pub layout: Layout,
-    /// How the data is written; none if other software has rewritten the file.
+    /// The data encoding, or `None` if other software re-encoded the file.
     pub form: Option<SealForm>,
     source: Source,
 }
 
 #[derive(Debug)]
 enum Source {
-    /// Where the segments begin and end in the file.
+    /// The start and end offset of each segment in the file.
     Segments(Vec<(usize, usize)>),
-    /// The data of a file that was decoded.
+    /// The data extracted from a fully decoded image.
     Data(Vec<u8>),
 }
 
 impl<'a> Container<'a> {
-    /// Recognises a file of our own writer by its chunks alone. It decodes nothing, and allocates no more than the length of the file
-    /// justifies. It computes no check sums, because the seal authenticates itself.
+    /// Recognizes a file from this crate's writer by its chunk structure, without decoding. Allocation is bounded by
+    /// the file length. Checksums are skipped, because the sealed data is authenticated.
     pub fn direct(file: &'a [u8], limits: &Limits) -> Option<Self> {
         if !file.starts_with(&SIGNATURE) {
             return None;
@@ -64,7 +64,7 @@ impl<'a> Container<'a> {
             }
         }
         let count = (data_rows as usize).div_ceil(layout.rows_per_segment());
-        // The last chunk has the check sum.
+        // The last chunk holds the checksum.
         data.pop()?;
         let segments = data.split_off(data.len().checked_sub(count).filter(|_| ended)?);
         let (first, _) = *segments.first()?;
@@ -80,7 +80,7 @@ impl<'a> Container<'a> {
         long_enough.then_some(Container { source: Source::Segments(segments), ..container })
     }
 
-    /// Decodes a file that other software has rewritten without loss, and looks for the locator in its samples.
+    /// Decodes a losslessly re-encoded file, and finds the locator in its samples.
     pub fn decoded(file: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
         match Format::of(file) {
             Some(Format::Png | Format::WebP) => {}
@@ -112,14 +112,14 @@ impl<'a> Container<'a> {
         Ok(Container { file, layout, form: None, source: Source::Data(data) })
     }
 
-    /// Bytes of data in the segment of this number.
+    /// Returns the number of data bytes in segment `index`.
     fn segment_bytes(&self, index: usize) -> usize {
         let before = index * self.layout.segment_bytes();
         self.layout.segment_bytes().min(self.layout.data_bytes() - before)
     }
 
-    /// Returns at least the first `length` bytes of the data, as whole segments. None if our own writer did not make one of these segments,
-    /// or if there is less data.
+    /// Returns at least the first `length` bytes of data, rounded up to complete segments. Returns `None` if a segment
+    /// is not in the native format or the data is too short.
     pub fn beginning(&self, length: usize) -> Option<Vec<u8>> {
         match &self.source {
             Source::Data(data) => data.get(..length).map(<[u8]>::to_vec),
@@ -132,8 +132,8 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Returns `length` bytes of data from `skip` on. `beginning` is what [`Self::beginning`] returned for at least `skip` bytes; it is not
-    /// decoded again.
+    /// Returns `length` bytes of data starting at offset `skip`. `beginning` must be the result of [`Self::beginning`]
+    /// for at least `skip` bytes, and is not decoded again.
     pub fn payload(self, beginning: &[u8], skip: usize, length: usize) -> Option<Vec<u8>> {
         if skip.checked_add(length)? > self.layout.data_bytes() {
             return None;
@@ -146,7 +146,7 @@ impl<'a> Container<'a> {
             }
             Source::Segments(ref segments) => {
                 let read = beginning.len().div_ceil(self.layout.segment_bytes());
-                // The data area may be longer than the payload, because it consists of whole rows.
+                // The data area is padded to complete rows, so it may be longer than the payload.
                 let known = beginning.len() - skip;
                 let mut data = vec![0; known + self.layout.data_bytes() - beginning.len()];
                 data[..known].copy_from_slice(&beginning[skip..]);
@@ -157,7 +157,7 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Decodes consecutive segments, of which only the last may be short.
+    /// Decodes consecutive segments. Only the last one may be partial.
     fn read_segments(&self, segments: &[(usize, usize)], data: &mut [u8]) -> Option<()> {
         let size = self.layout.segment_bytes();
         if self.form == Some(SealForm::Stored) {
@@ -171,11 +171,11 @@ impl<'a> Container<'a> {
         segments = self.read_groups::<4>(segments, &mut data)?;
         segments = self.read_groups::<2>(segments, &mut data)?;
         segments = self.read_groups::<1>(segments, &mut data)?;
-        // The last segment of a picture may be short.
+        // The image's last segment may be partial.
         segments.first().map_or(Some(()), |last| self.compact(tables(), [*last], [data]))
     }
 
-    /// Decodes segments of full size, `N` at a time, as long as there are `N` of them. Returns the remaining segments.
+    /// Decodes full segments in groups of `N`, and returns the remaining segments.
     fn read_groups<'s, const N: usize>(
         &self,
         segments: &'s [(usize, usize)],
@@ -211,7 +211,7 @@ impl<'a> Container<'a> {
         Some(())
     }
 
-    /// Decodes `N` segments of equal size side by side.
+    /// Decodes `N` equally sized segments, interleaved.
     fn compact<const N: usize>(
         &self,
         tables: &Tables,
@@ -240,8 +240,8 @@ impl<'a> Container<'a> {
             }
         }
         for (lane, (_, end)) in lanes.iter_mut().zip(segments) {
-            // A segment ends with the end of its block, the three bits that begin an empty stored block, and the rest of that block from
-            // the next whole byte on.
+            // A segment ends with the end-of-block code, the three header bits of an empty stored block, and that
+            // block's byte-aligned trailer.
             let is_end = lane.skip(file, END)? && lane.skip(file, Code { bits: 0, length: 3 })?;
             let rest = lane.position.div_ceil(8);
             if !is_end || rest + EMPTY_STORED.len() != end || file.get(rest..end)? != EMPTY_STORED {
@@ -252,15 +252,15 @@ impl<'a> Container<'a> {
     }
 }
 
-/// Whether the check sum of every chunk of a PNG file is right.
+/// Returns whether every chunk of a PNG file has a valid CRC.
 pub(crate) fn is_intact(file: &[u8]) -> bool {
     Chunks::new(file).all(|chunk| chunk.is_intact())
 }
 
-/// A reader of bits, least significant first. It consists of its position alone, so that many readers fit into the registers.
+/// An LSB-first bit reader. It stores only its position, so that many readers fit in registers.
 #[derive(Clone, Copy, Debug)]
 struct Lane {
-    /// How many bits of the file are before the reader.
+    /// Bit offset in the file.
     position: usize,
 }
 
@@ -272,7 +272,7 @@ impl Lane {
         Some(u64::from_le_bytes(*next) >> (self.position % 8))
     }
 
-    /// Skips as many bits as `code` has, and says whether they were this code.
+    /// Consumes as many bits as `code` has, and returns whether they matched it.
     #[inline(always)]
     fn skip(&mut self, file: &[u8], code: Code) -> Option<bool> {
         let is_next = self.peek(file)? & ((1 << code.length) - 1) == u64::from(code.bits);
@@ -280,7 +280,7 @@ impl Lane {
         Some(is_next)
     }
 
-    /// Reads eight samples, which are four bytes of data and take at most 40 bits.
+    /// Decodes eight samples (at most 40 bits) into four data bytes.
     #[inline(always)]
     fn four_bytes(&mut self, file: &[u8], pairs: &[u16; 1 << PAIR_BITS]) -> Option<[u8; 4]> {
         let mut bits = self.peek(file)?;
@@ -289,7 +289,8 @@ impl Lane {
             let entry = pairs[bits as usize % (1 << PAIR_BITS)];
             *byte = (entry >> 8) as u8;
             bits >>= entry & 63;
-            // The sum of the lengths is in the lowest six bits. The bytes above them add up to garbage, which is cut off at the end.
+            // The low six bits accumulate the code lengths. The upper bits accumulate garbage, which is masked off
+            // below.
             taken += u32::from(entry);
         }
         self.position += (taken & 63) as usize;

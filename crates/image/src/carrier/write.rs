@@ -1,4 +1,4 @@
-//! Writes sealed pictures.
+//! Writes sealed images.
 
 use image_cloud_base::protocol::job::SealForm;
 use simd_adler32::Adler32;
@@ -10,18 +10,18 @@ use crate::cover::Banner;
 use crate::lsb::write_nibbles;
 use crate::png::writer::Sink;
 
-/// The most bytes that the finished file can have.
+/// Returns an upper bound on the output file size.
 pub(crate) fn bound(layout: &Layout, banner: &Banner, form: SealForm) -> usize {
     let segments = (layout.data_rows as usize).div_ceil(layout.rows_per_segment());
     let data = match form {
         SealForm::Stored => layout.data_rows as usize * layout.raw_row_bytes(),
-        // A half byte takes 5 bits at most, a filter byte 6.
+        // A nibble takes at most 5 bits, and a filter byte takes 6.
         SealForm::Compact => layout.data_bytes() * 5 / 4 + layout.data_rows as usize,
     };
     data + 128 * segments + banner.chunk.len() + 256
 }
 
-/// Writes the picture that carries `data`, which fills the data area.
+/// Writes the carrier image for `data`, which must fill the data area exactly.
 pub(crate) fn write(data: &[u8], layout: &Layout, banner: &Banner, form: SealForm, scratch: &mut Scratch) -> Vec<u8> {
     debug_assert_eq!(data.len(), layout.data_bytes());
     let mut sink = Sink::new(scratch.take(bound(layout, banner, form)));
@@ -51,7 +51,7 @@ pub(crate) fn write(data: &[u8], layout: &Layout, banner: &Banner, form: SealFor
     sink.finish()
 }
 
-/// Writes a chunk with one stored block of `length` ≤ 65,535 bytes, which `fill` provides.
+/// Writes a chunk containing one stored block of `length` ≤ 65,535 bytes, produced by `fill`.
 fn stored_block(length: usize, sink: &mut Sink, check_sum: &mut Adler32, fill: impl FnOnce(&mut [u8])) {
     let chunk = sink.open(b"IDAT");
     let announced = length as u16;
@@ -64,7 +64,7 @@ fn stored_block(length: usize, sink: &mut Sink, check_sum: &mut Adler32, fill: i
     sink.close(chunk);
 }
 
-/// Turns a segment into rows of samples, each after its filter byte.
+/// Expands a segment into PNG scanlines, each a filter byte followed by samples.
 fn rows(segment: &[u8], layout: &Layout, raw: &mut [u8]) {
     for (row, raw) in segment.chunks_exact(layout.row_bytes()).zip(raw.chunks_exact_mut(layout.raw_row_bytes())) {
         raw[0] = 0;
@@ -81,7 +81,7 @@ fn compact_segment(segment: &[u8], layout: &Layout, sink: &mut Sink) {
         sink.put_bits(FILTER.bits.into(), FILTER.length.into());
         sink.put_codes(row, &tables.codes);
     }
-    // The end of the block, and the three bits that begin an empty stored block.
+    // The end-of-block code, followed by the three header bits of an empty stored block.
     sink.put_bits(END.bits.into(), u32::from(END.length) + 3);
     sink.align();
     sink.put(&EMPTY_STORED);

@@ -1,9 +1,9 @@
-//! Finds out whether a picture that is not sealed shows our banner. Such a picture is a copy that was changed on its way.
+//! Detects the banner in an image that has no sealed data, which indicates a copy that was altered in transit.
 //!
-//! The upper part of the picture, twice as wide as high, is averaged over a grid of 64 × 32 cells, as a banner of our own is. What
-//! recompression, scaling and a palette do to single pixels hardly moves the mean of a cell. A picture is taken for the banner if its cells
-//! rise and fall with ours (their correlation), and are about as bright. Correlation alone is not enough, because it ignores how bright a
-//! picture is. Brightness alone is not enough either, because the banner is mostly dark background, like a photograph of the night.
+//! The top 2:1 region of the image and a reference banner are each averaged over a 64 × 32 grid. Recompression, scaling
+//! and palette reduction barely affect the cell means. The image matches if its cells correlate with the reference and
+//! have a similar brightness. Correlation alone ignores absolute brightness, and brightness alone would match night
+//! photos, because the banner is mostly dark background.
 
 use std::ops::Range;
 
@@ -15,27 +15,28 @@ use crate::probe::probe;
 
 const COLUMNS: usize = 64;
 const ROWS: usize = 32;
-/// Narrower pictures have less than a pixel for each cell.
+/// Narrower images have too few pixels per cell.
 const NARROWEST: u32 = 96;
-/// Our own banner is drawn at most this wide for the comparison. At this width a pixel is already a small part of a cell.
+/// Maximum width at which the reference banner is rendered. At this width, a pixel is already a small fraction of a
+/// cell.
 const WIDEST_DRAWN: u32 = 1024;
-/// Half-way between the poorest copies of the banner and the most similar other pictures, both from the tests below.
+/// Halfway between the most degraded copies and the closest lookalikes in the tests below.
 const LEAST_CORRELATION: f64 = 0.8;
-/// The mean difference between the cells, on a scale of 255.
+/// Maximum mean absolute difference between cells, on a scale of 0 to 255.
 const MOST_DIFFERENCE: f64 = 30.0;
 
-/// Whether a file shows the Access Denied banner. The picture is decoded within the limits. If that fails, the answer is no.
+/// Returns whether the image shows the Access Denied banner. Returns false if it cannot be decoded within `limits`.
 pub(crate) fn shows_banner(file: &[u8], limits: &Limits) -> bool {
     likeness(file, limits)
         .is_some_and(|likeness| likeness.correlation >= LEAST_CORRELATION && likeness.difference <= MOST_DIFFERENCE)
 }
 
-/// How much a picture is like our banner.
+/// How closely an image resembles the banner.
 #[derive(Clone, Copy, Debug)]
 struct Likeness {
-    /// From -1 to 1.
+    /// Pearson correlation, from -1 to 1.
     correlation: f64,
-    /// The mean difference between the cells, on a scale of 255.
+    /// Mean absolute difference between cells, on a scale of 0 to 255.
     difference: f64,
 }
 
@@ -47,7 +48,7 @@ fn likeness(file: &[u8], limits: &Limits) -> Option<Likeness> {
     }
     let picture = decode(file, &probe, limits, &mut Scratch::new(0)).ok()?.with_8_bits();
     let (width, channels) = (picture.info.width as usize, picture.channels());
-    // Decoding may have turned the picture, so the width is checked again.
+    // Check the width again, because decoding may have rotated the image.
     if picture.info.width < NARROWEST {
         return None;
     }
@@ -80,12 +81,12 @@ fn compare(found: &[f64], expected: &[f64]) -> Likeness {
         of_expected += b * b;
         apart += (found - expected).abs();
     }
-    // In a picture of one colour nothing rises or falls, and the divisor would be 0.
+    // A solid-color image has zero variance, so clamp the divisor.
     let correlation = both / (of_found * of_expected).sqrt().max(1.0);
     Likeness { correlation, difference: apart / count }
 }
 
-/// Sums of brightness over the cells of a picture.
+/// Per-cell luma sums of an image.
 struct Grid {
     width: usize,
     height: usize,
@@ -113,7 +114,7 @@ impl Grid {
     }
 }
 
-/// The brightness of a pixel on a scale of 255, with the colours weighted like in the eye.
+/// Returns a pixel's perceptually weighted brightness, from 0 to 255.
 fn brightness(pixel: &[u8]) -> u32 {
     match *pixel {
         [red, green, blue, ..] => (77 * u32::from(red) + 150 * u32::from(green) + 29 * u32::from(blue)) / 256,
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
     use crate::cover::draw::GROUND;
 
-    /// A sealed picture of this width: the banner, and below it as many rows of data.
+    /// Builds a mock sealed image: the banner above an equal number of data rows.
     fn sealed(width: u32) -> DynamicImage {
         let drawing = Drawing::new(width);
         let mut samples = vec![0; (width * width * 3) as usize];
@@ -154,7 +155,7 @@ mod tests {
     fn the_threshold_separates_poor_copies_from_similar_pictures() {
         let mut poorest = 1f64;
         for width in [512, 720, 1440] {
-            // Enlarging is the same at every width, and slow for the large ones.
+            // Upscaling behaves the same at every width, so skip the slow large cases.
             for quarters in [1, 2, 3, 4, 6, 8].into_iter().filter(|quarters| width * quarters / 4 <= 1080) {
                 let side = width * quarters / 4;
                 let copy = jpeg(&sealed(width).resize_exact(side, side, FilterType::Nearest), 30);

@@ -1,8 +1,8 @@
-//! The Access Denied banner: a padlock and thirteen letters from lines and arcs, smooth at every size.
+//! Renders the Access Denied banner: a padlock and text built from lines and arcs, antialiased at any size.
 //!
-//! Each stroke is drawn by its distance to the pixel's centre (a signed distance field), so no font is needed.
+//! Strokes are rasterized with signed distance fields, so no font is needed.
 
-/// The background of the banner: the mean colour of the data area below it.
+/// The banner's background: the mean color of the data area below it.
 pub(crate) const GROUND: [u8; 3] = [0x28; 3];
 const RED: [u8; 3] = [0xe5, 0x48, 0x4d];
 const WHITE: [u8; 3] = [0xf2, 0xf2, 0xf3];
@@ -12,11 +12,11 @@ type Point = (f32, f32);
 
 #[derive(Clone, Copy, Debug)]
 enum Shape {
-    /// From one point to another.
+    /// A line segment between two points.
     Line(Point, Point),
-    /// Centre, radius, and the angles in degrees between which it is drawn, clockwise from the right.
+    /// Center, radius, and start and end angles in degrees, clockwise from the positive x-axis.
     Arc(Point, f32, (f32, f32)),
-    /// Centre, half of width and height, radius of the corners; filled by a stroke of any width.
+    /// Center, half extents and corner radius. Filled regardless of the stroke width.
     Plate(Point, Point, f32),
 }
 
@@ -54,7 +54,7 @@ impl Shape {
         }
     }
 
-    /// The left, top, right and bottom edge of the area that the shape needs, without the width of its stroke.
+    /// Returns the bounding box as (left, top, right, bottom), excluding the stroke width.
     fn bounds(&self) -> (f32, f32, f32, f32) {
         match *self {
             Shape::Line(a, b) => (a.0.min(b.0), a.1.min(b.1), a.0.max(b.0), a.1.max(b.1)),
@@ -76,12 +76,11 @@ impl Shape {
 #[derive(Clone, Copy, Debug)]
 struct Stroke {
     shape: Shape,
-    /// Half of its width.
     half: f32,
     colour: [u8; 3],
 }
 
-/// The width of a letter, and the lines and arcs that it consists of. Letters are 1 high.
+/// Returns a glyph's width and shapes. Glyphs have a height of 1.
 fn letter(letter: char) -> (f32, Vec<Shape>) {
     use Shape::{Arc, Line};
     match letter {
@@ -137,17 +136,17 @@ fn letter(letter: char) -> (f32, Vec<Shape>) {
     }
 }
 
-/// The banner at one size: twice as wide as it is high.
+/// The banner at a specific size, with a 2:1 aspect ratio.
 #[derive(Debug)]
 pub(crate) struct Drawing {
     strokes: Vec<Stroke>,
 }
 
 impl Drawing {
-    /// The banner `width` pixels wide and half as high.
+    /// Lays out a banner that is `width` pixels wide and half as high.
     pub fn new(width: u32) -> Self {
         let unit = width as f32 / 2.0;
-        // The frame consists of several pieces, so that only the pixels near each piece are computed.
+        // Split the border into segments, so that only pixels near each segment are evaluated.
         let (left, top, right, bottom, round) = (0.06, 0.06, 1.94, 0.94, 0.06);
         let frame = [
             Shape::Line((left + round, top), (right - round, top)),
@@ -185,7 +184,7 @@ impl Drawing {
         Drawing { strokes }
     }
 
-    /// Draws row `y` as RGB samples.
+    /// Renders row `y` as RGB samples.
     pub fn row(&self, y: u32, row: &mut [u8]) {
         let width = row.len() / 3;
         row.as_chunks_mut::<3>().0.fill(GROUND);
@@ -200,7 +199,7 @@ impl Drawing {
             let to = ((right + reach) as usize + 1).min(width);
             for (x, pixel) in row.as_chunks_mut::<3>().0.iter_mut().enumerate().take(to).skip(from) {
                 let covered = (stroke.half + 0.5 - stroke.shape.distance((x as f32 + 0.5, y))).clamp(0.0, 1.0);
-                // Seven steps look as smooth as 256, and take half the bytes.
+                // Seven coverage levels look as smooth as 256, and compress to half the size.
                 let covered = (covered * 6.0).round() / 6.0;
                 if covered > 0.0 {
                     for (sample, colour) in pixel.iter_mut().zip(stroke.colour) {

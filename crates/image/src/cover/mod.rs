@@ -1,4 +1,4 @@
-//! The picture that everybody sees: a banner above the data area of a sealed picture.
+//! The visible part of a sealed image: a banner above the data area.
 
 pub(crate) mod detect;
 mod draw;
@@ -22,43 +22,42 @@ use crate::lsb::write_nibbles;
 use crate::png::writer::Sink;
 use crate::probe::probe;
 
-/// A cover: the Access Denied banner, or a picture of the user's. The banner is compressed once for each size and then kept. Clones share
-/// the compressed banners.
+/// A cover: either the Access Denied banner or a custom image. The compressed banner is cached per size, and clones
+/// share the cache.
 #[derive(Clone, Debug)]
 pub struct Cover(Arc<Source>);
 
 #[derive(Debug)]
 struct Source {
-    /// The user's picture; none for the drawn banner.
+    /// The custom image, or `None` for the built-in banner.
     picture: Option<RgbImage>,
     banners: [OnceLock<Banner>; WIDTHS.len()],
 }
 
-/// A banner as it goes into a file.
+/// A compressed banner, ready to be written to a file.
 #[derive(Debug)]
 pub(crate) struct Banner {
     pub rows: u32,
-    /// The `IDAT` chunk of the banner. The compressed stream begins in it, and is at a byte boundary after it.
+    /// The banner's `IDAT` chunk, which starts the zlib stream and ends on a byte boundary.
     pub chunk: Vec<u8>,
-    /// Check sum of the rows.
+    /// Adler-32 checksum of the scanlines.
     pub check_sum: u32,
 }
 
-/// The user's picture is kept at this width at most. Wider banners repeat its pixels, which costs next to nothing in a file.
+/// Maximum stored width of a custom image. Wider banners repeat its pixels, which adds almost nothing to the file size.
 const KEPT_WIDTH: u32 = 2048;
 
 impl Cover {
-    /// The banner that the project draws: a padlock and the words ACCESS DENIED.
+    /// Returns the built-in cover: a padlock and the words ACCESS DENIED.
     pub fn access_denied() -> Cover {
         static DRAWN: OnceLock<Cover> = OnceLock::new();
         DRAWN.get_or_init(|| Cover::of(None)).clone()
     }
 
-    /// Makes a cover of the user's picture. The picture is fitted into an area twice as wide as high. Where it is transparent, the
-    /// background shows.
+    /// Creates a cover from a custom image, scaled to fit a 2:1 area and composited over the background color.
     ///
     /// # Errors
-    /// As [`probe`], and what the decoder finds damaged.
+    /// Same as [`probe`]. Also fails if the decoder detects corruption.
     pub fn from_file(file: &[u8], limits: &Limits) -> Result<Cover, ImageError> {
         limits.check_original(file.len())?;
         let probed = probe(file, limits)?;
@@ -85,7 +84,7 @@ impl Cover {
         Cover(Arc::new(Source { picture, banners: std::array::from_fn(|_| OnceLock::new()) }))
     }
 
-    /// The banner for the width with this index in [`WIDTHS`].
+    /// Returns the banner for the width at this index in [`WIDTHS`].
     pub(crate) fn banner(&self, number: usize) -> &Banner {
         self.0.banners[number].get_or_init(|| match &self.0.picture {
             None => {
@@ -111,7 +110,8 @@ impl Cover {
     }
 }
 
-/// Fits a picture into an area of `width` columns and at most half as many rows. A narrow picture stands in the middle of the background.
+/// Scales an image to fit `width` columns and at most half as many rows. A narrower image is centered on the
+/// background.
 fn fit(picture: &RgbImage, width: u32) -> RgbImage {
     let (from_width, from_height) = (u64::from(picture.width()), u64::from(picture.height()));
     let height = (from_height * u64::from(width) / from_width).clamp(8, u64::from(width) / 2);
@@ -122,7 +122,7 @@ fn fit(picture: &RgbImage, width: u32) -> RgbImage {
     fitted
 }
 
-/// Compresses a banner whose rows `draw` provides. Its first sixteen samples hide where the data area begins.
+/// Compresses a banner whose rows are produced by `draw`. The first 16 samples embed the locator of the data area.
 fn compress(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Banner {
     const UP: u8 = 2;
     let line = width as usize * 3;
@@ -142,7 +142,7 @@ fn compress(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Banner {
         stream.write_all(&filtered).expect(IN_MEMORY);
         std::mem::swap(&mut above, &mut row);
     }
-    // Flushing ends the stream at a byte boundary, where the data can follow.
+    // Flushing aligns the stream to a byte boundary, so that data segments can follow.
     stream.flush().expect(IN_MEMORY);
     let data = stream.get_ref();
     let mut sink = Sink::new(vec![0; data.len() + 12]);

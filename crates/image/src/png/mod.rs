@@ -1,4 +1,4 @@
-//! Reads and writes the chunks of PNG files (ISO/IEC 15948). The `png` crate decodes and encodes the pixels.
+//! Reads and writes PNG chunks (ISO/IEC 15948). Pixel encoding and decoding is left to the `png` crate.
 
 pub(crate) mod writer;
 
@@ -8,23 +8,23 @@ pub(crate) const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";
 /// A chunk of a PNG file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Chunk<'a> {
-    /// The four letters that name the kind of chunk.
+    /// The four-character chunk type.
     pub kind: [u8; 4],
     pub data: &'a [u8],
-    /// Where the data begins in the file.
+    /// Offset of the chunk data in the file.
     pub start: usize,
     crc: [u8; 4],
 }
 
 impl Chunk<'_> {
-    /// Whether the check sum is right.
+    /// Returns whether the stored CRC matches the chunk.
     pub fn is_intact(&self) -> bool {
         crc(&self.kind, self.data) == self.crc
     }
 }
 
-/// Iterates over the chunks of a PNG file that begins with [`SIGNATURE`], up to the first incomplete one. Only the heads of the chunks are
-/// read.
+/// An iterator over the chunks of a file that starts with [`SIGNATURE`]. Stops at the first incomplete chunk, and reads
+/// only chunk headers.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunks<'a> {
     file: &'a [u8],

@@ -1,8 +1,8 @@
-//! Writes the bytes, bits and chunks of a PNG file into a buffer whose size is known beforehand.
+//! Writes PNG bytes, bits and chunks into a preallocated buffer.
 
 use crate::png::SIGNATURE;
 
-/// Writes into a buffer that is large enough for the whole file; bits go least significant first, as in DEFLATE (RFC 1951).
+/// A writer over a buffer large enough for the entire file. Bits are packed LSB first, as in DEFLATE (RFC 1951).
 #[derive(Debug)]
 pub(crate) struct Sink {
     bytes: Vec<u8>,
@@ -11,13 +11,13 @@ pub(crate) struct Sink {
     pending: u32,
 }
 
-/// A chunk that is still being written, by the position at which it begins.
+/// The start offset of an unfinished chunk.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct OpenChunk(usize);
 
 impl Sink {
-    /// Writes into `buffer` from its beginning. The file cannot be longer than the buffer.
+    /// Creates a writer at the start of `buffer`. The output must fit in the buffer.
     pub fn new(buffer: Vec<u8>) -> Self {
         Sink { bytes: buffer, at: 0, bits: 0, pending: 0 }
     }
@@ -28,20 +28,20 @@ impl Sink {
         self.bytes
     }
 
-    /// Writes whole bytes; no bits may be pending.
+    /// Writes bytes. The stream must be byte-aligned.
     pub fn put(&mut self, bytes: &[u8]) {
         debug_assert_eq!(self.pending, 0);
         self.space(bytes.len()).copy_from_slice(bytes);
     }
 
-    /// Returns the next `length` bytes, which the caller must fill.
+    /// Advances by `length` bytes and returns them for the caller to fill.
     pub fn space(&mut self, length: usize) -> &mut [u8] {
         let start = self.at;
         self.at += length;
         &mut self.bytes[start..start + length]
     }
 
-    /// Writes the signature and the header chunk of an 8-bit RGB picture that is not interlaced.
+    /// Writes the signature and header chunk of a non-interlaced 8-bit RGB image.
     pub fn header(&mut self, width: u32, height: u32) {
         self.put(&SIGNATURE);
         let chunk = self.open(b"IHDR");
@@ -51,7 +51,7 @@ impl Sink {
         self.close(chunk);
     }
 
-    /// Begins a chunk.
+    /// Starts a chunk.
     pub fn open(&mut self, kind: &[u8; 4]) -> OpenChunk {
         let start = self.at;
         self.space(4);
@@ -59,8 +59,8 @@ impl Sink {
         OpenChunk(start)
     }
 
-    /// Ends a chunk: writes its length and, while its data is still in the cache, its check sum. Pending bits go into the next
-    /// chunk of the stream.
+    /// Finishes a chunk by writing its length and its CRC, while the data is still in cache. Pending bits carry over to
+    /// the next chunk.
     pub fn close(&mut self, OpenChunk(start): OpenChunk) {
         let length = (self.at - start - 8) as u32;
         self.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
@@ -68,14 +68,14 @@ impl Sink {
         self.space(4).copy_from_slice(&sum.to_be_bytes());
     }
 
-    /// Writes a whole chunk.
+    /// Writes a complete chunk.
     pub fn chunk(&mut self, kind: &[u8; 4], data: &[u8]) {
         let chunk = self.open(kind);
         self.put(data);
         self.close(chunk);
     }
 
-    /// Writes the lowest `count` ≤ 32 bits of `bits`; the others must be zero.
+    /// Writes the low `count` ≤ 32 bits of `bits`. The remaining bits must be zero.
     pub fn put_bits(&mut self, bits: u32, count: u32) {
         self.bits |= u64::from(bits) << self.pending;
         self.pending += count;
@@ -86,19 +86,19 @@ impl Sink {
         }
     }
 
-    /// Fills up the last byte with zero bits.
+    /// Pads to a byte boundary with zero bits.
     pub fn align(&mut self) {
         if self.pending > 0 {
             self.put_bits(0, 8 - self.pending);
         }
     }
 
-    /// Writes one code for each byte of `data`. Codes have at most 12 bits.
+    /// Writes the code for each byte of `data`. Codes must be at most 12 bits long.
     pub fn put_codes(&mut self, data: &[u8], codes: &[Code; 256]) {
         let (mut bits, mut pending, mut at) = (self.bits, self.pending, self.at);
         let (fours, rest) = data.as_chunks::<4>();
         for four in fours {
-            // At most 7 + 4 × 12 bits are pending, which fit into 64.
+            // At most 7 + 4 × 12 bits are pending, which fits in a `u64`.
             for &byte in four {
                 let code = codes[usize::from(byte)];
                 bits |= u64::from(code.bits) << pending;
@@ -117,11 +117,11 @@ impl Sink {
     }
 }
 
-/// A Huffman code as it is written: `bits` holds it from the least significant bit up.
+/// A Huffman code in output order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Code {
-    /// The code.
+    /// The code bits, LSB first.
     pub bits: u16,
-    /// Its length in bits; 0 if the symbol does not occur.
+    /// The code length in bits, or 0 for an unused symbol.
     pub length: u16,
 }

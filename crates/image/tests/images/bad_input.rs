@@ -1,4 +1,4 @@
-//! What cannot be done is refused with its reason, before memory is taken.
+//! Tests that invalid input is rejected with a specific error before memory is allocated.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn every_bad_input_has_its_error_before_memory_is_taken() {
     assert_eq!(labelled(&bomb), Err(refused.clone()));
     assert_eq!(read_label(&bomb, &limits), Err(refused.clone()));
     assert_eq!(unsealed(&bomb), Err(refused));
-    // Nothing is decoded for a lock.
+    // Sealing does not decode the image.
     assert!(unsealed(&sealed(&bomb, SealForm::Compact)).unwrap().original == bomb);
 
     let small = Limits { original_bytes: 100, ..Limits::default() };

@@ -1,10 +1,10 @@
-//! What a label does to a picture, and how it is read.
+//! Tests for embedding and reading labels.
 
 use super::*;
 
 #[test]
 fn the_worked_example_of_an_8_by_8_picture_holds() {
-    // 64 RGB pixels are 192 samples: 32 bits of length and room for 20 bytes, less than any label's JSON.
+    // 64 RGB pixels have 192 samples: a 32-bit length and 20 bytes of capacity, less than any label's JSON.
     let file = rgb_png(8, 8, 1);
     assert_eq!(capacity(&file, &Limits::default()).unwrap().label_bytes, 20);
     let empty = Label { usernames: vec![], quota: 0 };
@@ -28,7 +28,7 @@ fn the_bits_are_where_the_documentation_says() {
     }
 }
 
-/// Decodes with every check sum checked.
+/// Decodes a PNG, verifying all checksums.
 fn strictly_decoded(file: &[u8]) -> Vec<u8> {
     let mut options = png::DecodeOptions::default();
     options.set_ignore_adler32(false);
@@ -43,7 +43,7 @@ fn strictly_decoded(file: &[u8]) -> Vec<u8> {
 fn a_label_changes_the_lowest_bits_of_the_first_samples_and_nothing_else() {
     use png::{Compression, Filter};
     for seed in 0..6u32 {
-        // Soft noise, so that there are literals, matches and several blocks.
+        // Low-amplitude noise, so that the deflate stream has literals, matches and several blocks.
         let colour = if seed % 3 == 0 { png::ColorType::Grayscale } else { png::ColorType::Rgb };
         let (width, height) = (400 + 7 * seed, 300);
         let line = width as usize * colour.samples();
@@ -72,7 +72,7 @@ fn a_label_changes_the_lowest_bits_of_the_first_samples_and_nothing_else() {
     }
 }
 
-/// A PNG of 160 x 160 RGB pixels whose compressed data come in these chunks.
+/// Builds a 160 x 160 RGB PNG with one `IDAT` chunk per entry of `streams`.
 fn png_of_streams(streams: &[&[u8]]) -> Vec<u8> {
     let whole = rgb_png(160, 160, 1);
     let mut file = whole[..33].to_vec();
@@ -119,7 +119,7 @@ fn a_label_is_read_from_the_first_rows_alone() {
     assert_eq!(read_label(&output, &Limits::default()), Ok(bob(5)));
 }
 
-/// Samples as a PNG has them, and what they are.
+/// Returns the color type, bit depth and raw samples of a PNG.
 fn samples_of(file: &[u8], transformations: png::Transformations) -> ((png::ColorType, png::BitDepth), Vec<u8>) {
     let mut decoder = png::Decoder::new(Cursor::new(file));
     decoder.set_transformations(transformations);
@@ -149,7 +149,7 @@ fn every_colour_type_and_depth_comes_back_with_its_label_and_pixels() {
         (Rgba, Sixteen, "rgb+alpha"),
     ];
     for (colour, depth, expected) in all {
-        // Random alpha is opaque in one pixel of 256, so pictures with alpha are larger.
+        // Only 1 in 256 pixels is opaque with random alpha, so images with alpha must be larger.
         let side = if colour.samples().is_multiple_of(2) { 500 } else { 40 };
         let file = png_of(side, side, colour, depth, 5);
         let what = format!("{colour:?} {depth:?}");
@@ -164,7 +164,7 @@ fn every_colour_type_and_depth_comes_back_with_its_label_and_pixels() {
         let changed: Vec<usize> = (0..before.len()).filter(|&index| before[index] != after[index]).collect();
         assert!(changed.iter().all(|&index| before[index] ^ after[index] == 1), "{what}: only lowest bits change");
         assert!(changed.len() <= 8 * 60, "{what}: only the label's samples change");
-        // The upper bytes carry it, so that it is there for programs of 8 bits, too.
+        // The label is in the high bytes, so 8-bit decoders see it too.
         assert!(depth != Sixteen || changed.iter().all(|index| index.is_multiple_of(2)), "{what}");
     }
 }
@@ -191,7 +191,8 @@ fn a_transparent_colour_becomes_alpha_and_its_pixels_stay() {
 
 #[test]
 fn an_interlaced_picture_is_decoded_in_order() {
-    // Written by hand, since no encoder at hand interlaces: 8 × 8 grey is seven passes of unfiltered rows.
+    // Built by hand because none of our encoders can interlace: grayscale, seven Adam7 passes (8 × 8 pattern) of
+    // unfiltered rows.
     let samples = noise(64 * 64, 4);
     let mut raw = Vec::new();
     for (x0, y0, dx, dy) in
@@ -217,7 +218,7 @@ fn an_interlaced_picture_is_decoded_in_order() {
     let output = labelled(&file).unwrap();
     assert_eq!(read_label(&output, &Limits::default()), Ok(bob(5)));
     assert!(decoded(&output).as_bytes().iter().zip(&samples).all(|(new, old)| new ^ old < 2));
-    // A label is also read from a picture that somebody interlaced.
+    // The label is also readable from a non-interlaced image with the same samples.
     let plain = labelled(&png_of(64, 64, png::ColorType::Grayscale, png::BitDepth::Eight, 4)).unwrap();
     assert_eq!(read_label(&plain, &Limits::default()), Ok(bob(5)));
 }
@@ -248,7 +249,7 @@ fn a_rotated_jpeg_is_turned_and_loses_its_exif_data() {
     );
 }
 
-/// A WebP in the form that has room for more than pixels, with this chunk behind them.
+/// Builds an extended-format (`VP8X`) WebP with the given chunk after the pixel data.
 fn webp_with(picture: &DynamicImage, flags: u8, kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
     let plain = encoded(picture, ImageFormat::WebP);
     let chunk = |kind: &[u8; 4], data: &[u8]| {
@@ -284,7 +285,7 @@ fn a_png_or_webp_is_turned_whether_or_not_its_exif_data_begin_as_in_a_jpeg() {
     }
 }
 
-/// A JPEG whose frame header (`SOF0` or `SOF2`) and what follows it is changed.
+/// Applies `change` to a JPEG, starting at its frame header (`SOF0` or `SOF2`).
 fn with_frame(mut file: Vec<u8>, change: impl Fn(&mut [u8])) -> Vec<u8> {
     let at = file.windows(2).position(|pair| matches!(pair, [0xff, 0xc0 | 0xc2])).unwrap();
     change(&mut file[at + 1..]);
@@ -372,7 +373,7 @@ fn webp_and_grey_jpeg_take_labels() {
 
 #[test]
 fn the_widest_picture_takes_a_label_in_both_forms() {
-    // 16,384 × 4 bytes and a filter byte are one byte more than a stored block holds.
+    // 16,384 × 4 bytes plus the filter byte exceed the maximum size of a stored block.
     let mut samples = noise(16_384 * 4 * 3, 9);
     samples.iter_mut().skip(3).step_by(4).for_each(|alpha| *alpha = 255);
     let file =
@@ -427,7 +428,7 @@ proptest! {
 
     #[test]
     fn any_file_comes_back_bit_for_bit(length in 0usize..200_000, seed: u64, stored: bool, name in ".{0,40}") {
-        // Whatever follows the end of a picture belongs to the file.
+        // Trailing data after the image is part of the file.
         let original = [rgb_png(3, 3, seed), noise(length, seed)].concat();
         let options = SealOptions { form: FORMS[usize::from(stored)], ..SealOptions::default() };
         let limits = Limits::default();

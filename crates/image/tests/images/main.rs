@@ -1,4 +1,4 @@
-//! The promises of the image code, through its public interface.
+//! Integration tests for the public API of the image crate.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
 
@@ -16,7 +16,7 @@ mod seals;
 
 const FORMS: [SealForm; 2] = [SealForm::Compact, SealForm::Stored];
 
-/// Bytes that look random, the same in every run.
+/// Returns deterministic pseudorandom bytes.
 fn noise(length: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
@@ -30,7 +30,7 @@ fn noise(length: usize, seed: u64) -> Vec<u8> {
     bytes
 }
 
-/// A PNG of this colour type and depth with random samples.
+/// Builds a PNG of the given color type and bit depth with random samples.
 fn png_of(width: u32, height: u32, colour: png::ColorType, depth: png::BitDepth, seed: u64) -> Vec<u8> {
     let mut file = Vec::new();
     let mut encoder = png::Encoder::new(&mut file, width, height);
@@ -60,7 +60,7 @@ fn decoded(file: &[u8]) -> DynamicImage {
     image::load_from_memory(file).unwrap()
 }
 
-/// Inserts a chunk behind the header.
+/// Inserts a chunk after `IHDR`.
 fn with_chunk(png: &[u8], kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
     let mut chunk = (data.len() as u32).to_be_bytes().to_vec();
     chunk.extend_from_slice(kind);

@@ -1,4 +1,4 @@
-//! What can be locked, how it looks, and when it opens.
+//! Tests for sealing and unsealing: accepted formats, the cover and integrity checks.
 
 use super::*;
 
@@ -56,7 +56,7 @@ fn a_picture_that_cannot_be_read_to_its_end_gets_no_label() {
     let picture = DynamicImage::from(image::RgbImage::from_raw(160, 120, noise(57600, 6)).unwrap());
     let mut jpeg = encoded(&picture, ImageFormat::Jpeg);
     assert!(labelled(&jpeg).is_ok());
-    // No code of a JPEG consists of ones only.
+    // An all-ones Huffman code is invalid in JPEG.
     let middle = jpeg.len() / 2;
     jpeg[middle..middle + 32].copy_from_slice(&[0xff, 0].repeat(16));
     assert!(matches!(labelled(&jpeg), Err(ImageError::Damaged { format: Format::Jpeg, .. })));
@@ -68,7 +68,7 @@ fn any_viewer_sees_the_banner_in_both_forms() {
     let [compact, stored] = FORMS.map(|form| sealed(&original, form));
     let (compact, stored) = (decoded(&compact).into_rgb8(), decoded(&stored).into_rgb8());
     assert!(compact == stored, "both forms are the same picture");
-    // The padlock's body is red, the corner is the ground.
+    // The padlock is red, and the corner has the background color.
     assert_eq!(compact.get_pixel(220, 120).0, [0xe5, 0x48, 0x4d]);
     assert_eq!(compact.get_pixel(500, 3).0, [0x28; 3]);
     // Below the banner every sample is nearly black.
@@ -127,7 +127,7 @@ fn jpeg(picture: &DynamicImage, quality: u8) -> Vec<u8> {
     file
 }
 
-/// A PNG of the palette that gives three bits to red and green and two to blue.
+/// Encodes a PNG with a 3-3-2 RGB palette.
 fn with_palette(picture: &DynamicImage) -> Vec<u8> {
     let picture = picture.to_rgb8();
     let mut file = Vec::new();
@@ -144,7 +144,7 @@ fn with_palette(picture: &DynamicImage) -> Vec<u8> {
 #[test]
 fn a_copy_whose_pixels_were_changed_is_recognised_by_its_banner() {
     use image::imageops::FilterType::{Lanczos3, Nearest, Triangle};
-    // Encrypted images 512 and 720 pixels wide, with a small and a large payload. `cover::recognise` tests wider ones.
+    // Sealed images 512 and 720 pixels wide, with a small and a large payload. `cover::detect` tests wider ones.
     for bytes in [100, 700_000] {
         let original = [rgb_png(3, 3, 1), noise(bytes, 4)].concat();
         let picture = decoded(&sealed(&original, SealForm::Stored));
@@ -221,7 +221,7 @@ fn what_only_resembles_the_banner_is_not_taken_for_a_changed_copy() {
             assert_eq!(unsealed(&file), Err(ImageError::NotSealed), "{what}");
         }
     }
-    // A cover of the user's own is unknown to the reader.
+    // Custom covers are not recognized.
     let red_cover =
         encoded(&DynamicImage::from(image::RgbImage::from_pixel(90, 60, image::Rgb([250, 10, 20]))), ImageFormat::Png);
     let limits = Limits::default();
@@ -230,7 +230,7 @@ fn what_only_resembles_the_banner_is_not_taken_for_a_changed_copy() {
     assert_eq!(unsealed(&jpeg(&decoded(&file), 80)), Err(ImageError::NotSealed));
 }
 
-/// Changes byte `index` of the data area in the pixels and writes the picture anew.
+/// XORs byte `index` of the embedded data with `mask` and re-encodes the image.
 fn with_data_byte(picture: &image::RgbImage, banner_rows: u32, index: usize, mask: u8) -> Vec<u8> {
     let mut picture = picture.clone();
     let start = (banner_rows * picture.width() * 3) as usize + 2 * index;
@@ -259,7 +259,7 @@ fn each_byte_of_the_header_and_of_the_payload_is_protected() {
         let altered = with_data_byte(&picture, seen.banner_rows, index, 1 << (index % 8));
         let error = unsealed(&altered).err().unwrap_or_else(|| panic!("byte {index} was accepted"));
         match index {
-            // Without its first bytes it is no seal, and the banner says that it was one.
+            // The magic bytes are invalid, but the banner identifies the file as a sealed image.
             0..8 => assert_eq!(error, ImageError::ChangedCopy),
             8 => assert!(matches!(error, ImageError::WrongVersion { .. })),
             41..49 => assert!(matches!(error, ImageError::WrongKey { .. })),
@@ -274,7 +274,7 @@ fn a_flipped_bit_in_our_own_file_says_damaged_and_a_repaired_check_sum_says_tamp
     let original = rgb_png(100, 100, 1);
     for form in FORMS {
         let mut file = sealed(&original, form);
-        // A payload byte in the last segment: the tail is 21 bytes of last chunk, 12 of IEND, and the check sum before.
+        // A payload byte in the last segment. The trailer is a checksum, the 21-byte last chunk and the 12-byte IEND.
         let at = file.len() - 5000;
         file[at] ^= 4;
         let error = unsealed(&file).unwrap_err();
@@ -305,7 +305,8 @@ fn another_key_is_named_and_a_data_key_opens_only_its_own_payload() {
     assert!(!format!("{:?} {:?}", key(), keys(1)).contains("07, 07"));
 }
 
-/// Found by fuzzing: a label that was written and could not be read, since a stored picture is as large as its pixels.
+/// Regression test from fuzzing: the stored form is uncompressed, so labeling could produce a file too large to read
+/// back.
 #[test]
 fn a_label_that_is_written_can_be_read() {
     let picture = encoded(&DynamicImage::new_rgb16(200, 200), ImageFormat::Png);
@@ -407,7 +408,7 @@ fn whatever_may_be_sealed_can_be_opened() {
     let limits = Limits::default();
     let original = [rgb_png(3, 3, 1), noise((64 << 20) - rgb_png(3, 3, 1).len(), 4)].concat();
     assert_eq!(original.len() as u64, limits.original_bytes);
-    // The most that a header can hold.
+    // The largest possible header.
     let rights = (0..64u8).map(|user| (UserId([user; 32]), 1)).collect();
     let terms = Terms { owner: Some(UserId([1; 32])), rights, expires_at_ms: Some(1), leases_returnable: true };
     let mut scratch = Scratch::default();

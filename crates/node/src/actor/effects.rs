@@ -1,4 +1,4 @@
-//! Performs the effects of the cores.
+//! Executes the effects produced by the state machines.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -18,9 +18,9 @@ use crate::actor::node_core::{CoreInput, Effect};
 use crate::raft::Command;
 
 impl NodeActor {
-    /// Publishes what the cores know now, and performs their effects in order.
+    /// Publishes the current view, then executes the effects in order.
     pub(super) fn perform(&mut self, effects: Vec<Effect>, context: &mut Context<Self>) {
-        // A suspicion may have ended a leadership: its event names the one before.
+        // A suspicion may have cleared the coordinator, but its event must name the previous one.
         let before = self.parts.shared.view().coordinator;
         self.publish();
         for effect in effects {
@@ -100,10 +100,10 @@ impl NodeActor {
             Effect::CoordinatorConfirmed(coordinator) => {
                 shared.record(Level::Info, EventKind::CoordinatorKnown { coordinator });
             }
-            // The cores have told one another.
+            // Already handled by the other state machines.
             Effect::AskFinding { .. } | Effect::CoordinatorLost => {}
             Effect::Decided(result) => {
-                // Not `println!`, which panics if the output is a closed pipe. The coordinator must not stop for that.
+                // `println!` panics on a closed pipe, which must not take down the coordinator.
                 let _ = writeln!(std::io::stdout(), "{result}");
                 shared.record(Level::Info, EventKind::Elected(result.clone()));
                 self.unrecorded = Some(result);
@@ -129,7 +129,8 @@ impl NodeActor {
         }
     }
 
-    /// The addresses of the first members. Each member has told its own, so all nodes begin the cluster with the same addresses.
+    /// Returns the addresses of the initial members. Each member advertises its own, so all nodes bootstrap with
+    /// identical addresses.
     fn places_of(&self, members: Vec<MemberId>) -> Result<BTreeMap<MemberId, Place>, String> {
         let shared = &self.parts.shared;
         let place = |member: MemberId| {

@@ -1,4 +1,5 @@
-//! The node: an actor that turns messages into inputs of the cores, and performs their effects. It decides nothing itself.
+//! The node actor: converts messages into inputs for the pure state machines and executes their effects. It contains no
+//! decision logic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,45 +31,45 @@ mod queries;
 
 pub use queries::{Announced, HeardAsked, StatusAsked, SyncAsked};
 
-/// How many messages may wait for the actor. Messages of other nodes come with `try_send`: one that does not fit is dropped, as the network
-/// might have dropped it.
+/// Peer messages are sent with `try_send` and dropped if the mailbox is full, which is equivalent to packet loss.
 const MAILBOX: usize = 1024;
 
-/// The parts that a node is put together from.
+/// The components and settings of a [`NodeActor`].
 pub struct Parts {
-    /// State that other threads read.
+    /// State shared with other threads.
     pub shared: Arc<Shared>,
-    /// The keys and limits of the image workers.
+    /// Keys and limits for the image workers.
     pub tools: Arc<Tools>,
-    /// Admits image jobs.
+    /// The queue of image jobs.
     pub desk: Desk,
-    /// Connections to the other nodes.
+    /// Connections to peers.
     pub links: Links,
-    /// Cuts the node off while it is Failed.
+    /// Blocks peer traffic while the node is Failed.
     pub gate: Gate,
     pub raft: RaftNode,
-    /// Image workers.
+    /// Number of image workers.
     pub workers: u32,
-    /// Time between two ticks.
+    /// Tick interval.
     pub tick: Duration,
     pub cores: Cores,
 }
 
-/// One node of the cluster.
+/// The actor that drives one cluster node.
 pub struct NodeActor {
     parts: Parts,
     memberships: watch::Receiver<Membership>,
-    /// How many jobs this node has placed as coordinator.
+    /// Number of jobs that this node has assigned as coordinator.
     placements: u64,
-    /// An election that this node won and has not proposed for the log yet. It waits until this node has applied an entry of its own term.
+    /// An election that this node won but has not yet recorded. It is proposed once the node has applied an entry from
+    /// its own term.
     unrecorded: Option<ElectionResult>,
-    /// As leader: the members with wrong clocks, all reported already.
+    /// Members whose clock skew has already been reported. Empty unless this node is the leader.
     wrong_clocks: Vec<WrongClock>,
     started: Moment,
 }
 
 impl NodeActor {
-    /// A node from its parts, not yet started.
+    /// Creates the actor without starting it.
     pub fn new(parts: Parts) -> Self {
         let mut memberships = parts.raft.memberships();
         memberships.mark_changed();
@@ -105,8 +106,8 @@ impl NodeActor {
         self.report_wrong_clocks();
     }
 
-    /// As leader: reports each member whose clock has become wrong. The cluster's date does not depend on a single clock, but signatures
-    /// that are made on that machine are refused.
+    /// On the leader, reports each member whose clock has become skewed. Cluster time tolerates a single bad clock, but
+    /// signatures created on that machine are rejected.
     fn report_wrong_clocks(&mut self) {
         let leads = self.parts.cores.raft.leader == Some(self.me());
         let wrong = if leads { self.parts.raft.wrong_clocks() } else { Vec::new() };
@@ -150,7 +151,7 @@ impl Actor for NodeActor {
 
     fn started(&mut self, context: &mut Self::Context) {
         context.set_mailbox_capacity(MAILBOX);
-        // Tick at once, so that the cores know this node's load before the first message comes.
+        // Tick immediately, so that the local load is known before the first message arrives.
         self.tick(context);
         context.run_interval(self.parts.tick, Self::tick);
         let mut views = self.parts.raft.views();
@@ -167,7 +168,7 @@ impl Actor for NodeActor {
         let node = context.address();
         tokio::spawn(async move {
             if own_status.wait_for(|status| *status == OwnStatus::Unknown).await.is_ok() {
-                // A node whose mailbox is closed is stopping anyway.
+                // A closed mailbox means that the node is already stopping.
                 let _ = node.send(CoreInput::Election(election::Input::NotAMember)).await;
             }
         });
@@ -175,36 +176,35 @@ impl Actor for NodeActor {
     }
 }
 
-/// Raft's view changed.
+/// The Raft state changed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct RaftChanged(pub RaftView);
 
-/// A heartbeat of a peer.
+/// A heartbeat from a peer.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct HeartbeatArrived {
     pub heartbeat: Heartbeat,
-    /// When it arrived at this node, before it waited in the mailbox.
+    /// Arrival time, excluding any wait in the mailbox.
     pub at: Moment,
 }
 
-/// The heartbeat connection of a peer ended.
+/// A peer's heartbeat connection closed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct PeerClosed(pub MemberId);
 
-/// An election message of a peer.
+/// An election message from a peer.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ElectionArrived {
-    /// The sender.
     pub from: MemberId,
     pub message: ElectionMessage,
 }
 
-/// Tells the node why it must stop: it takes no more jobs, and hands over if it leads. The answer is `true` if the process should wait for
-/// the hand-over, because this node leads and hears another one.
+/// Stops the node for the given reason: it rejects new jobs and transfers leadership if it is the leader. Returns
+/// `true` if the process should wait for the transfer, i.e. this node is the leader and a peer is reachable.
 #[derive(Message)]
 #[rtype(result = "bool")]
 pub struct StopCommanded(pub &'static str);
@@ -216,7 +216,7 @@ impl Handler<RaftChanged> for NodeActor {
         let now = time::now();
         if let (None, Some(id)) = (self.parts.tools.cluster_id.get(), self.parts.raft.cluster_id()) {
             log::info!("node {}: the cluster id is {id}", self.me());
-            // Only this actor sets the id, and it is not set yet, so this cannot fail.
+            // Cannot fail: only this actor sets the ID, and it is still unset.
             let _ = self.parts.tools.cluster_id.set(id);
         }
         self.follow_membership(now, context);
@@ -267,7 +267,7 @@ impl Handler<ElectionArrived> for NodeActor {
     }
 }
 
-/// For inputs that come from outside the actor: a task of its own has found something out, or somebody commands it.
+/// Lets background tasks and commands send inputs directly to the state machines.
 impl Message for CoreInput {
     type Result = ();
 }
@@ -282,7 +282,7 @@ impl Handler<CoreInput> for NodeActor {
 }
 
 impl NodeActor {
-    /// Passes a changed membership on: to the connections first, then to the cores.
+    /// Propagates a membership change, first to the peer connections and then to the state machines.
     fn follow_membership(&mut self, now: Moment, context: &mut Context<Self>) {
         let membership = {
             let membership = self.memberships.borrow_and_update();

@@ -1,5 +1,8 @@
-//! The rules of one node together: **pure**. Each core decides one thing. Here each gets its inputs in order, and learns what the others have
-//! found out. `node/actor.rs` performs the effects on real nodes, and `crates/sim/src/` on simulated ones.
+//! Pure composition of a node's state machines.
+//!
+//! Each state machine makes one kind of decision. This module delivers their inputs in order and routes the effects of
+//! each to the others. `actor/mod.rs` executes the resulting effects on real nodes, and `crates/sim/src/` on simulated
+//! ones.
 
 mod peers;
 
@@ -20,7 +23,7 @@ use image_cloud_core::recovery::{self, Recovery};
 
 pub use peers::Peers;
 
-/// The cores of one node.
+/// The state machines of one node.
 pub struct Cores {
     pub election: Election,
     pub liveness: Liveness,
@@ -28,22 +31,22 @@ pub struct Cores {
     pub recovery: Recovery,
     pub failures: Failures,
     pub peers: Peers,
-    /// Raft, as it reported last.
+    /// The most recently reported Raft state.
     pub raft: RaftView,
     last_append: Option<Moment>,
 }
 
-/// The settings of all cores.
+/// Settings for all state machines.
 pub struct Settings {
     pub election: election::Settings,
     pub liveness: failure_detector::Settings,
     pub recovery: recovery::Settings,
     pub failures: failure_injection::Settings,
-    /// The configured nodes, and where they answer HTTP.
+    /// The configured nodes and their HTTP addresses.
     pub configured: BTreeMap<NodeId, Address>,
 }
 
-/// An input of one core.
+/// An input for one of the state machines.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CoreInput {
     Election(election::Input),
@@ -52,7 +55,7 @@ pub enum CoreInput {
     Failure(failure_injection::Input),
 }
 
-/// Something to be done outside. What one core has to tell another is done already when an effect is returned.
+/// A side effect for the caller to execute. It has already been propagated to the other state machines.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     Election(election::Effect),
@@ -61,22 +64,22 @@ pub enum Effect {
     Failure(failure_injection::Effect),
 }
 
-/// What a node measures about itself at each tick.
+/// The node's local measurements at one tick.
 pub struct Measured {
-    /// The smoothed load, by which coordinators are elected.
+    /// Smoothed load, used for coordinator elections.
     pub load: Load,
-    /// The load of this moment, by which jobs are placed.
+    /// Instantaneous load, used for job placement.
     pub pressure: Load,
     pub workers: u32,
-    /// Jobs accepted since the start.
+    /// Jobs accepted since startup.
     pub jobs_accepted: u64,
-    /// When Raft last accepted an append of its leader.
+    /// When Raft last accepted an append from the leader.
     pub last_append: Option<Moment>,
-    /// For how long the disk has been working on a sync.
+    /// Duration of the fsync in progress.
     pub disk_waits: Duration,
-    /// For how long an entry has waited for a majority.
+    /// Time that an entry has been waiting for a quorum.
     pub unconfirmed: Duration,
-    /// How long the last round trip to another node took.
+    /// The most recent round-trip time to a peer.
     pub round_trip: Duration,
 }
 
@@ -98,20 +101,20 @@ impl Cores {
         self.recovery.state() == NodeState::Failed
     }
 
-    /// Whether this node leads, and has applied an entry of its own term.
+    /// Whether this node is the leader and has applied an entry from its own term.
     pub fn has_applied_own_term(&self) -> bool {
         let RaftView { term, leader, last_log, applied, .. } = &self.raft;
         *leader == Some(self.peers.me()) && last_log.term == *term && *applied >= last_log.length
     }
 
-    /// Gives an input to its core, and what follows from it to the other cores. Returns all effects, in order.
+    /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
     pub fn step(&mut self, now: Moment, input: impl Into<CoreInput>) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.take(now, input, &mut effects);
         effects
     }
 
-    /// Time passes.
+    /// Advances timers and feeds in the latest measurements.
     pub fn tick(&mut self, now: Moment, measured: Measured) -> Vec<Effect> {
         let Measured { load, pressure, workers, jobs_accepted, last_append, disk_waits, unconfirmed, round_trip } =
             measured;
@@ -140,7 +143,7 @@ impl Cores {
         effects
     }
 
-    /// Raft has changed.
+    /// Handles a change of the Raft state.
     pub fn see_raft(&mut self, now: Moment, view: RaftView) -> Vec<Effect> {
         self.raft = view.clone();
         let leader = view.leader.filter(|leader| *leader != self.peers.me());
@@ -151,11 +154,11 @@ impl Cores {
         effects
     }
 
-    /// A heartbeat of another member has arrived. A node that simulates a failure must not call this.
+    /// Handles a peer's heartbeat. Must not be called during a simulated failure.
     pub fn hear(&mut self, now: Moment, heartbeat: Heartbeat) -> Vec<Effect> {
         let MemberId { node, .. } = heartbeat.member;
         self.peers.hear(heartbeat.clone(), now);
-        // While a node is replaced there are two incarnations of it. Only the one counts that is meant by the node's name.
+        // During a replacement, a node has two incarnations. Ignore the one that its node ID does not refer to.
         if !self.peers.is_current_incarnation(heartbeat.member) {
             return Vec::new();
         }
@@ -172,7 +175,7 @@ impl Cores {
         effects
     }
 
-    /// The connection has ended on which the heartbeats of that member came.
+    /// Handles the loss of the connection that carried `member`'s heartbeats.
     pub fn lose_connection(&mut self, now: Moment, member: MemberId) -> Vec<Effect> {
         if self.has_failed() || !self.peers.is_current_incarnation(member) {
             return Vec::new();
@@ -180,7 +183,7 @@ impl Cores {
         self.step(now, failure_detector::Input::Closed { node: member.node })
     }
 
-    /// An election message of another member has arrived.
+    /// Handles an election message from a peer.
     pub fn receive(&mut self, now: Moment, from: MemberId, message: ElectionMessage) -> Vec<Effect> {
         if self.has_failed() {
             return Vec::new();
@@ -188,7 +191,7 @@ impl Cores {
         self.step(now, election::Input::Received { from, message })
     }
 
-    /// The membership has changed.
+    /// Handles a membership change.
     pub fn follow(&mut self, now: Moment, membership: Membership) -> Vec<Effect> {
         let nodes = membership.nodes();
         self.peers.follow(membership);
@@ -223,7 +226,7 @@ impl Cores {
         }
     }
 
-    /// Adds the inputs of the other cores that follow from an effect.
+    /// Enqueues the inputs that `effect` implies for the other state machines.
     fn tell_others(&mut self, now: Moment, effect: &Effect, inputs: &mut VecDeque<CoreInput>) {
         let mut tell = |input: CoreInput| inputs.push_back(input);
         match effect {

@@ -1,19 +1,19 @@
-//! Processor time and memory of this process.
+//! CPU and memory usage of this process.
 
 use std::time::Duration;
 
 use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 
-/// Processor time and memory that the process has used.
+/// CPU time and memory used by the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Processor time of all threads since the start.
+    /// Total CPU time of all threads since startup.
     pub cpu: Duration,
     /// Resident memory in bytes.
     pub memory_bytes: u64,
 }
 
-/// Reads what this process has used until now; zeros where the system does not tell.
+/// Returns the current resource usage of this process, or zeros if it is unavailable.
 pub fn usage() -> Usage {
     let pid = Pid::from_u32(std::process::id());
     let mut system = System::new();

@@ -1,4 +1,5 @@
-//! Answers questions to the node actor. Only [`Announced`] changes its state: the coordinator places the announced jobs.
+//! Request-response messages of the node actor. Only [`Announced`] mutates state, because the coordinator assigns the
+//! announced jobs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,22 +17,22 @@ use super::NodeActor;
 use crate::actor::process_stats;
 use crate::state::quorum::{lost_majority, without_quorum};
 
-/// A recovering peer asks for the coordinator, the placement table and the log index to reach.
+/// A recovering peer's request for the coordinator, the placement table and the log index to catch up to.
 #[derive(Message)]
 #[rtype(result = "StateSyncResponse")]
 pub struct SyncAsked(pub StateSync);
 
-/// A client announces image jobs, and asks which nodes should do them.
+/// A client's request to assign announced image jobs to nodes.
 #[derive(Message)]
 #[rtype(result = "Vec<EncryptionResponse>")]
 pub struct Announced(pub Announcement);
 
-/// Asks for the status of this node.
+/// Requests this node's status.
 #[derive(Message)]
 #[rtype(result = "Box<NodeStatus>")]
 pub struct StatusAsked;
 
-/// Asks how long ago each member was last heard.
+/// Requests the time since each member's last heartbeat.
 #[derive(Message)]
 #[rtype(result = "BTreeMap<MemberId, Duration>")]
 pub struct HeardAsked;
@@ -80,7 +81,7 @@ impl Handler<Announced> for NodeActor {
 }
 
 impl NodeActor {
-    /// Describes what is wrong with the link to another node: it is down, or it loses log entries.
+    /// Describes the problem with the connection to `node`, if it is down or drops log entries.
     fn problem_with(&self, node: NodeId) -> Option<String> {
         let loses_entries = || {
             let member = self.parts.cores.peers.membership().member_named(node)?;
@@ -90,7 +91,7 @@ impl NodeActor {
         self.parts.links.problem(node).or_else(loses_entries)
     }
 
-    /// As coordinator: chooses a node for one job.
+    /// Chooses the node for one job. Called only on the coordinator.
     fn place(&mut self, now: Moment) -> Option<NodeId> {
         self.parts.cores.placement.step(now, placement::Input::Place).into_iter().find_map(|effect| match effect {
             placement::Effect::Placed(node) => {

@@ -1,12 +1,13 @@
-//! A node's data directory. Only one process uses it at a time, it belongs to one node for its whole life, and it has a random incarnation.
+//! A node's data directory. It is locked by one process at a time, belongs permanently to one node, and has a random
+//! incarnation.
 //!
 //! ```text
 //! data/node-1/
-//!   lock        locked by the running process; holds its process id
-//!   node.toml   format (from level 8 on, the cluster's level), node id, incarnation
-//!   raft/       Raft's log and snapshots
-//!   raft.begun  this node has voted, so an empty log means that the log was lost
-//!   old-copy.toml   this directory is an older copy of the node's data, so the node keeps out of the cluster
+//!   lock            locked by the running process; contains its PID
+//!   node.toml       format (the cluster version, from version 8), node ID, incarnation
+//!   raft/           Raft log and snapshots
+//!   raft.begun      the node has voted, so an empty log means the log was lost
+//!   old-copy.toml   the data is stale, so the node stays out of the cluster
 //! ```
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -27,8 +28,8 @@ use thiserror::Error;
 
 use crate::raft::log_tail;
 
-/// The format of level 7. From level 8 on, the format is the number of the level. An older program can then name it, and does not take the
-/// data for damaged.
+/// The format number of cluster version 7. From version 8, the format number equals the cluster version, so that an
+/// older binary can report the mismatch instead of treating the data as corrupt.
 const FORMAT: u32 = 5;
 
 const LOCK_FILE: &str = "lock";
@@ -36,11 +37,11 @@ const IDENTITY_FILE: &str = "node.toml";
 const RAFT_DIRECTORY: &str = "raft";
 const OLD_COPY_FILE: &str = "old-copy.toml";
 
-/// Everything that a node puts into its directory.
+/// Every entry that a node creates in its directory.
 const OWN_ENTRIES: [&str; 7] =
     [LOCK_FILE, IDENTITY_FILE, "node.toml.new", RAFT_DIRECTORY, "raft.begun", OLD_COPY_FILE, "old-copy.toml.new"];
 
-/// An open data directory. The lock is released when this is dropped, and whenever the process ends.
+/// An open data directory. Its lock is released on drop or when the process exits.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -49,7 +50,7 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Why a data directory cannot be used.
+/// An error accessing a data directory.
 #[derive(Debug, Error)]
 pub enum DataDirError {
     #[error("{path} is not the data directory of a node: name one, as in data/node-1")]
@@ -59,7 +60,7 @@ pub enum DataDirError {
     )]
     AlreadyRunning {
         path: PathBuf,
-        /// The process id in the lock file, or `?` if there is none.
+        /// The PID from the lock file, or `?` if the file is empty.
         pid: String,
     },
     #[error("{path} belongs to node {id}: start node {id} with it, or give this node a directory of its own")]
@@ -97,18 +98,15 @@ struct Identity {
     incarnation: String,
 }
 
-/// Parsed before the rest, so that a newer format is not taken for damage.
+/// Parsed first, so that a newer format is not mistaken for corruption.
 #[derive(Deserialize)]
 struct Format {
     format: u32,
 }
 
 impl DataDir {
-    /// Opens the data directory of `node`, or creates it, and closes it to other users. A new directory gets a random incarnation. Before
-    /// this returns, the incarnation and the directory entries that lead to it are synced to the disk.
-    ///
-    /// # Errors
-    /// [`DataDirError`].
+    /// Opens or creates the data directory of `node` and restricts it to its owner. A new directory gets a random
+    /// incarnation, which is synced to disk along with the directory entries that lead to it.
     pub fn open(path: &Path, node: NodeId) -> Result<DataDir, DataDirError> {
         let io = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
         if !create_private_directory(path).map_err(io)? {
@@ -124,7 +122,7 @@ impl DataDir {
             Ok(text) => read_identity(path, &identity_path, &text, node)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if path.join(RAFT_DIRECTORY).exists() {
-                    // Fail: a log without an identity must not get a new one and vote under it, and must not be deleted.
+                    // A log without an identity must neither be deleted nor vote under a new identity.
                     return Err(DataDirError::Corrupt { path: identity_path, what: "it is missing".to_owned() });
                 }
                 (create_identity(path, node)?, Level::UNNAMED)
@@ -137,10 +135,10 @@ impl DataDir {
         Ok(DataDir { path: path.to_owned(), member, level: AtomicU16::new(level.0), _lock: lock })
     }
 
-    /// Opens the data directory of `node` if there is one. Changes nothing in it but the lock and the directory's mode.
+    /// Opens the data directory of `node` if it exists. Modifies only the lock file and the directory's permissions.
     ///
     /// # Errors
-    /// [`DataDirError`]; [`DataDirError::NotOurs`] without a node's identity in it.
+    /// Returns [`DataDirError::NotOurs`] if the directory has no identity file.
     pub fn open_existing(path: &Path, node: NodeId) -> Result<Option<DataDir>, DataDirError> {
         if !path.try_exists().map_err(|error| DataDirError::Io { what: "look for", path: path.to_owned(), error })? {
             return Ok(None);
@@ -151,10 +149,11 @@ impl DataDir {
         DataDir::open(path, node).map(Some)
     }
 
-    /// The last entries of the log in a data directory, at most `last`, in words for people. Changes nothing, and its node may be running.
+    /// Describes up to `limit` of the most recent log entries in a data directory. Read-only, and safe to call while
+    /// the node is running.
     ///
     /// # Errors
-    /// It is no data directory, cannot be read, or is damaged.
+    /// Fails if `path` is not a data directory, is unreadable or is corrupt.
     pub fn last_entries(path: &Path, last: usize, all: bool) -> Result<LogEnd, DataDirError> {
         let unreadable = |path: PathBuf| move |error| DataDirError::Io { what: "read", path, error };
         let identity = path.join(IDENTITY_FILE);
@@ -167,16 +166,18 @@ impl DataDir {
         log_tail::of_directory(&raft, member.node, last, all).map_err(unreadable(raft))
     }
 
-    /// The member that the directory belongs to, even while it is in use. None if that cannot be read.
+    /// Returns the member that owns the directory, or `None` if its identity cannot be read. Works while the directory
+    /// is locked.
     pub fn member_at(path: &Path, node: NodeId) -> Option<MemberId> {
         let identity = path.join(IDENTITY_FILE);
         read_identity(path, &identity, &fs::read_to_string(&identity).ok()?, node).ok().map(|(member, _)| member)
     }
 
-    /// Size of all files in the directory. Fails if one of them is not a node's.
+    /// Returns the total size of the files in the directory.
     ///
     /// # Errors
-    /// [`DataDirError::Io`], [`DataDirError::Foreign`].
+    /// Returns [`DataDirError::Foreign`] if the directory contains an entry that a node did not create, or
+    /// [`DataDirError::Io`].
     pub fn size_bytes(&self) -> Result<u64, DataDirError> {
         let io = |error| DataDirError::Io { what: "read", path: self.path.clone(), error };
         for entry in fs::read_dir(&self.path).map_err(io)? {
@@ -188,32 +189,26 @@ impl DataDir {
         size_of(&self.path).map_err(io)
     }
 
-    /// Creates a data directory for `node` beside `path`, its final place. So a node never starts on an incomplete one.
-    ///
-    /// # Errors
-    /// [`DataDirError`].
+    /// Creates a staging directory for `node` next to its final `path`, so that a node never starts from an incomplete
+    /// directory.
     pub fn create_beside(path: &Path, extension: &str, node: NodeId) -> Result<DataDir, DataDirError> {
         let new = path.with_extension(extension);
-        // An interrupted attempt may have left one.
+        // Clean up after an interrupted attempt.
         delete(&new)?;
         DataDir::open(&new, node)
     }
 
-    /// Swaps the names of the two directories. Where the file system can do that atomically, a node finds a directory to start on at any
-    /// moment.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`].
+    /// Swaps the two directories. If the file system supports atomic exchange, both paths are valid at all times.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
         let io = |what| move |error| DataDirError::Io { what, path: self.path.clone(), error };
         let io_in_place = io("put in its place");
         match renameat_with(CWD, &self.path, CWD, &other.path, RenameFlags::EXCHANGE) {
-            // This file system cannot swap names atomically, so this takes three steps.
+            // The file system has no atomic exchange, so fall back to three renames.
             Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
                 let aside = self.path.with_added_extension("aside");
                 fs::rename(&other.path, &aside).map_err(&io_in_place)?;
                 if let Err(error) = fs::rename(&self.path, &other.path) {
-                    // Undo the first step. If that fails too, report the first error.
+                    // Roll back the first rename. If that also fails, report the original error.
                     let _ = fs::rename(&aside, &other.path);
                     return Err(io_in_place(error));
                 }
@@ -224,32 +219,23 @@ impl DataDir {
         sync_name(&self.path).map_err(io("sync the parent of"))
     }
 
-    /// Moves the directory.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`].
+    /// Renames the directory and syncs its parent.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
         let io = |what| move |error| DataDirError::Io { what, path: self.path.clone(), error };
         fs::rename(&self.path, to).map_err(io("move away"))?;
         sync_name(&self.path).map_err(io("sync the parent of"))
     }
 
-    /// Deletes the directory. It is renamed first, so that no node starts on what is left of it.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`].
+    /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
     pub fn delete(self) -> Result<(), DataDirError> {
         let doomed = self.path.with_extension("deleted");
-        // An interrupted deletion may have left one.
+        // Clean up after an interrupted deletion.
         delete(&doomed)?;
         self.rename(&doomed)?;
         delete(&doomed)
     }
 
-    /// Records on disk that the directory is an older copy of the node's data. The record stays until the directory is deleted.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`].
+    /// Writes a marker that flags this directory's data as stale. The marker persists until the directory is deleted.
     pub fn mark_old_copy(&self, old_copy: OldCopy) -> Result<(), DataDirError> {
         let path = self.path.join(OLD_COPY_FILE);
         let io = |error| DataDirError::Io { what: "write", path: path.clone(), error };
@@ -260,10 +246,7 @@ impl DataDir {
         write_whole(&self.path, OLD_COPY_FILE, &text).map_err(io)
     }
 
-    /// The record that [`mark_old_copy`](Self::mark_old_copy) has made, if there is one.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`], [`DataDirError::Corrupt`].
+    /// Reads the marker written by [`mark_old_copy`](Self::mark_old_copy), if any.
     pub fn old_copy(&self) -> Result<Option<OldCopy>, DataDirError> {
         let path = self.path.join(OLD_COPY_FILE);
         match fs::read_to_string(&path) {
@@ -276,20 +259,17 @@ impl DataDir {
         }
     }
 
-    /// The node and its incarnation.
+    /// Returns the node ID and incarnation.
     pub fn member(&self) -> MemberId {
         self.member
     }
 
-    /// The cluster's level, as last recorded here.
+    /// Returns the last recorded cluster version.
     pub fn level(&self) -> Level {
         Level(self.level.load(Ordering::Relaxed))
     }
 
-    /// Records on disk that the cluster has this level. From then on the directory may hold data that an older program cannot read.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`].
+    /// Persists the cluster version. From then on, the directory may contain data that older binaries cannot read.
     pub fn note_level(&self, level: Level) -> Result<(), DataDirError> {
         write_identity(&self.path, self.member, format_of(level))?;
         self.level.store(level.0, Ordering::Relaxed);
@@ -300,13 +280,12 @@ impl DataDir {
         &self.path
     }
 
-    /// The directory of Raft's log and snapshots.
+    /// Returns the directory of the Raft log and snapshots.
     pub fn raft(&self) -> PathBuf {
         self.path.join(RAFT_DIRECTORY)
     }
 }
 
-/// Deletes a directory, if it is there.
 fn delete(directory: &Path) -> Result<(), DataDirError> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -337,7 +316,7 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             let mut pid = String::new();
-            // The process id is only for the message, so an error does not matter.
+            // The PID is only used in the error message, so ignore read errors.
             let _ = Read::by_ref(&mut file).take(16).read_to_string(&mut pid);
             let pid = if pid.trim().is_empty() { "?".to_owned() } else { pid.trim().to_owned() };
             return Err(DataDirError::AlreadyRunning { path: path.to_owned(), pid });
@@ -382,7 +361,7 @@ fn read_any_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(M
     Ok((MemberId { node, incarnation }, level))
 }
 
-/// Only the line with the format, because a newer program may have written other lines that this one cannot parse.
+/// Extracts only the `format` line, because a newer binary may have written other lines that this one cannot parse.
 fn format_line(text: &str) -> String {
     text.lines().filter(|line| line.trim_start().starts_with("format")).take(1).collect()
 }
@@ -403,7 +382,7 @@ fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format:
     write_whole(path, IDENTITY_FILE, &text).map_err(io)
 }
 
-/// Writes a file atomically: after a crash it is either complete or as it was before.
+/// Replaces a file atomically, so that a crash leaves either the old or the new contents.
 fn write_whole(directory: &Path, name: &str, text: &str) -> io::Result<()> {
     let temporary = directory.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;
@@ -434,7 +413,7 @@ mod tests {
         assert_ne!(DataDir::open(&path, NodeId(1)).unwrap().member(), first);
     }
 
-    /// The log holds every key and value. A directory from an earlier release may still be open to all.
+    /// The log contains every key and value, and a directory from an earlier release may still be world-readable.
     #[test]
     fn only_its_owner_can_look_into_a_directory() {
         let root = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Why a node did not start or stopped, or why a command on its files was not done.
+//! Errors from starting or running a node, and from the administrative commands on its files.
 
 use std::io;
 use std::net::IpAddr;
@@ -100,12 +100,12 @@ fn in_words(found: &[IpAddr]) -> String {
 }
 
 impl NodeError {
-    /// An error of the operating system.
+    /// Wraps an operating system error.
     pub fn system(error: io::Error) -> NodeError {
         NodeError::System(error.to_string())
     }
 
-    /// Whether the cause is what the user asked for, rather than the state of the machine.
+    /// Returns whether the error is caused by invalid usage rather than by the state of the machine.
     pub fn is_usage(&self) -> bool {
         use NodeError::{
             Config, Cover, FoundElsewhere, FoundNowhere, HomeWithBundle, NotConfigured, NotConfirmed, NotConfirmedAll,
@@ -129,12 +129,12 @@ impl NodeError {
         ) || matches!(self, NodeError::SoleMember(error) if error.is_usage())
     }
 
-    /// Whether a backup is damaged, or the disk from which a cluster was to go on.
+    /// Returns whether the backup or disk used for recovery is corrupt.
     pub fn is_damage(&self) -> bool {
         matches!(self, NodeError::SoleMember(error) if error.is_damage())
     }
 
-    /// Whether the node was removed from the cluster, so that it is useless to start it again.
+    /// Returns whether the node was removed from the cluster, in which case restarting it will not help.
     pub const fn is_removal(&self) -> bool {
         matches!(self, NodeError::Removed { .. })
     }

@@ -1,4 +1,4 @@
-//! `cloud-node init`: the secrets of a cluster on several machines, and what to do with them.
+//! `cloud-node init`: generates the secrets for a multi-machine cluster and prints deployment instructions.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -9,10 +9,10 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 
 use super::error::NodeError;
 
-/// Makes the bundles in `out`. Returns the text for the operator: what was made, and what to copy where.
+/// Creates the secrets bundles in `out` and returns deployment instructions for the operator.
 ///
 /// # Errors
-/// They cannot be made.
+/// Fails if a node has a wildcard address or the bundles cannot be created.
 pub fn init(config: &ClusterConfig, out: &Path, occasion: Occasion) -> Result<String, NodeError> {
     if let Some(node) = config.nodes.iter().find(|node| node.http.is_unspecified()) {
         return Err(NodeError::FoundNowhere { address: node.http.clone() });
@@ -21,10 +21,8 @@ pub fn init(config: &ClusterConfig, out: &Path, occasion: Occasion) -> Result<St
     Ok(instructions(config, &bundles, occasion))
 }
 
-/// Makes a bundle for one more node of the cluster whose secrets are in `out`. Returns the text for the operator.
-///
-/// # Errors
-/// It cannot be made.
+/// Creates a bundle for an additional node of the cluster whose secrets are in `out`, and returns deployment
+/// instructions for the operator.
 pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     let bundles = bundles::make(out, std::slice::from_ref(node), Occasion::Add)?;
     let (id, http) = (node.id, &node.http);

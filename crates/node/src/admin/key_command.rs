@@ -1,4 +1,4 @@
-//! `cloud-node key`: changes and lists the cluster's keys on disk, and tells the operator what to do after a change.
+//! `cloud-node key`: lists, rotates and retires the cluster keys on disk, and prints the operator's next steps.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -11,12 +11,12 @@ use image_cloud_base::time::local_date;
 use super::error::NodeError;
 use crate::state::LOOK_EVERY;
 
-/// The place of the cluster's keys.
+/// The location of the cluster keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyPlace {
-    /// One directory of secrets, which the nodes of one machine share.
+    /// A single secrets directory shared by the nodes on one machine.
     Directory(PathBuf),
-    /// The directory that `cloud-node init --out` has made, with the operator's directory and a bundle for each node.
+    /// The output directory of `cloud-node init --out`, with the operator directory and one bundle per node.
     Bundles(PathBuf),
 }
 
@@ -30,10 +30,10 @@ impl KeyPlace {
     }
 }
 
-/// Makes a new current key. Returns the text for the operator, with what to do next.
+/// Generates a new current key and returns instructions for the operator.
 ///
 /// # Errors
-/// There is no key to rotate, or a file cannot be used.
+/// Fails if there is no key to rotate, or on file errors.
 pub fn rotate(place: &KeyPlace) -> Result<String, NodeError> {
     let new = key_ring::rotate(&place.directory()?)?;
     let mut text =
@@ -42,10 +42,10 @@ pub fn rotate(place: &KeyPlace) -> Result<String, NodeError> {
     Ok(text)
 }
 
-/// Takes an old key out of use. Returns the text for the operator, with what to do next.
+/// Retires an old key and returns instructions for the operator.
 ///
 /// # Errors
-/// The key is the current one or none of this cluster's, or a file cannot be used.
+/// Fails if the key is current or unknown, or on file errors.
 pub fn retire(place: &KeyPlace, id: KeyId) -> Result<String, NodeError> {
     let done = key_ring::retire(&place.directory()?, id)?;
     let mut text = match done {
@@ -56,15 +56,15 @@ pub fn retire(place: &KeyPlace, id: KeyId) -> Result<String, NodeError> {
         ),
         Retirement::Before => format!("The cluster key {id} was retired before.\n"),
     };
-    // Copy the keys even if this one was retired before: the earlier command may have been interrupted before it had copied all.
+    // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
     text += &give_to_nodes(place, "it still opens images under the retired key, and locks new ones under its own")?;
     Ok(text)
 }
 
-/// Makes a new admin token. Returns the text for the operator, with what to do next.
+/// Generates a new admin token and returns instructions for the operator.
 ///
 /// # Errors
-/// There are no secrets, or a file cannot be used.
+/// Fails if there are no secrets, or on file errors.
 pub fn new_token(place: &KeyPlace) -> Result<String, NodeError> {
     let mut text = String::from("Made a new admin token. The old one, and tokens that can only look, count no more.\n");
     match place {
@@ -82,10 +82,10 @@ pub fn new_token(place: &KeyPlace) -> Result<String, NodeError> {
     Ok(text)
 }
 
-/// The keys, one to a line: id, state, dates.
+/// Formats a table of the keys with their IDs, states and dates.
 ///
 /// # Errors
-/// There are none, or a file cannot be used.
+/// Fails if there are no keys, or on file errors.
 pub fn list(place: &KeyPlace) -> Result<String, NodeError> {
     let mut text = format!("{:<18}{:<9}{:<25}retired\n", "key", "state", "made");
     for key in key_ring::list(&place.directory()?)? {
@@ -103,7 +103,7 @@ pub fn list(place: &KeyPlace) -> Result<String, NodeError> {
 fn give_to_nodes(place: &KeyPlace, meanwhile: &str) -> Result<String, NodeError> {
     Ok(match place {
         KeyPlace::Directory(path) => {
-            // A node may use keys that it has read up to `LOOK_EVERY` ago. After this pause every node here uses the new ones.
+            // Nodes cache keys for up to `LOOK_EVERY`. Wait until every local node uses the new ones.
             std::thread::sleep(LOOK_EVERY);
             format!(
                 "Nodes that have their secrets in {} follow by themselves, with the next image. Give old-keys.toml and then cluster.key to \
@@ -164,7 +164,7 @@ mod tests {
         assert!(retire(&place, first.id()).unwrap().contains("was retired before"));
         assert!(retire(&place, keys.current.id()).unwrap_err().is_usage());
 
-        // A bundle that is made later has the old keys too.
+        // Bundles created later also include the old keys.
         bundles::make(&out, &nodes[..1], Occasion::Add).unwrap();
         assert!(out.join("node-1/old-keys.toml").exists());
         let text = list(&place).unwrap();

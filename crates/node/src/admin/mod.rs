@@ -1,4 +1,4 @@
-//! The files of a node: its data directory, its secrets, and how a cluster goes on from one disk or from a backup.
+//! Node administration: the data directory, secrets, and disaster recovery from a single disk or a backup.
 
 pub mod data_dir;
 mod error;

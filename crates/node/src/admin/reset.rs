@@ -1,4 +1,4 @@
-//! `cloud-node reset`: deletes the data of a node, or of all, after checks.
+//! `cloud-node reset`: deletes the data of one node or all nodes, after safety checks.
 
 use std::ffi::OsString;
 
@@ -9,13 +9,15 @@ use image_cloud_base::units::format::{self, size};
 use super::data_dir::{DataDir, DataDirError};
 use super::error::NodeError;
 
-/// Deletes what node `id` keeps on this machine: its log, its snapshots and its incarnation, but not the secrets. Returns the text for the
+/// Deletes the local log, snapshots and incarnation of node `id`, but not its secrets. Returns a message for the
 /// operator.
 ///
 /// # Errors
-/// [`NodeError::NotConfirmed`] without `confirmed`; [`NodeError::DataDirectory`] if a node runs on it, or it is not that node's.
+/// Returns [`NodeError::NotConfirmed`] unless `confirmed` is set, or [`NodeError::DataDirectory`] if the directory is
+/// in use or does not belong to that node.
 pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<String, NodeError> {
-    // The configuration need not have this node: it may have been added while the cluster ran, and even removed again.
+    // The node may not be in the configuration, because it may have been added to a running cluster and even removed
+    // since.
     let configured = config.node(id).map(|node| node.http.clone());
     let path = config.node_directory(id);
     let Some(directory) = DataDir::open_existing(&path, id)? else {
@@ -43,10 +45,11 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     ))
 }
 
-/// Deletes all that this cluster keeps on this machine: the data of its nodes, the secrets that they made, and what the runner keeps.
+/// Deletes all of the cluster's local data: the node directories, locally generated secrets and the runner's state.
 ///
 /// # Errors
-/// [`NodeError::NotConfirmedAll`] without `confirmed`; [`NodeError::DataDirectory`] if a node runs; then nothing is gone.
+/// Returns [`NodeError::NotConfirmedAll`] unless `confirmed` is set, or [`NodeError::DataDirectory`] if a node is
+/// running. Nothing is deleted in either case.
 pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, NodeError> {
     let data = &config.data;
     let cannot = |what: &'static str| {
@@ -66,7 +69,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     }
     let count = nodes.len() as u64;
     nodes.into_iter().try_for_each(DataDir::delete)?;
-    // Secrets in another place, such as a bundle, stay: they were not made on this machine.
+    // Secrets stored elsewhere, such as in a bundle, were not generated on this machine and are left alone.
     for made_here in ["cluster", "run"] {
         match std::fs::remove_dir_all(data.join(made_here)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(cannot("delete")(error).into()),
@@ -120,7 +123,7 @@ mod tests {
         assert_ne!(DataDir::open(&path, NodeId(1)).unwrap().member(), first, "another incarnation");
     }
 
-    /// A directory that is in use, another node's, damaged, or has foreign files in it stays as it is.
+    /// A directory that is in use, belongs to another node, is corrupt or contains unexpected files is left untouched.
     #[test]
     fn a_directory_that_is_not_this_nodes_own_is_not_deleted() {
         let root = tempfile::tempdir().unwrap();
@@ -176,7 +179,7 @@ mod tests {
         assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "what is not the cluster's stays");
     }
 
-    /// The configuration does not have the address of such a node, and a reset does not need it.
+    /// A node added at runtime has no address in the configuration, and a reset does not need one.
     #[test]
     fn a_node_that_was_added_later_is_reset_without_its_address() {
         let root = tempfile::tempdir().unwrap();
@@ -187,7 +190,7 @@ mod tests {
         assert!(!config.node_directory(NodeId(4)).exists());
     }
 
-    /// An interrupted reset leaves no directory on which a node would start. The next reset deletes what is left.
+    /// An interrupted reset leaves no directory that a node could start from, and the next reset deletes the remains.
     #[test]
     fn an_interrupted_reset_is_finished_by_the_next() {
         let root = tempfile::tempdir().unwrap();

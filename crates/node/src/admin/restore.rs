@@ -1,8 +1,10 @@
-//! `cloud-node restore` and `cloud-node rescue`: a cluster goes on with a single node, from a backup or from that node's disk.
+//! Disaster recovery with `cloud-node restore` and `cloud-node rescue`, which restart a cluster as a single node from a
+//! backup or from that node's disk.
 //!
-//! The node gets a new incarnation, and all other members count as removed. If an old disk comes back, its node is told that it was
-//! removed, and stays out. The new data directory is made beside its final place, and moved there when it is complete. The cluster keeps
-//! its id, because its pictures are locked under that id. So the caller must first make sure that the cluster does not run anywhere else.
+//! The node gets a new incarnation and all other members are marked as removed. If an old disk comes back, its node is
+//! notified of its removal and cannot rejoin. The new data directory is built in a staging location and renamed into
+//! place when complete. The cluster keeps its ID, because its images are sealed under that ID, so the caller must first
+//! ensure that the cluster is not running anywhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -22,11 +24,11 @@ use super::error::NodeError;
 use super::restore_error::SoleMemberError;
 use crate::raft::{RaftError, Replica};
 
-/// A cluster that can go on with one node.
+/// A validated plan for restarting a cluster as a single node.
 #[derive(Debug)]
 pub struct SoleMember {
     node: NodeId,
-    /// The addresses at which others will find the node.
+    /// The node's advertised addresses.
     place: Place,
     path: PathBuf,
     cluster: ClusterId,
@@ -38,17 +40,17 @@ pub struct SoleMember {
 enum Origin {
     Backup {
         made_unix_ms: u64,
-        /// The secrets to copy, and where to. None if the node has its own.
+        /// Source and destination of the secrets to copy, or `None` if the node already has secrets.
         secrets: Option<(PathBuf, PathBuf)>,
     },
-    /// The node's own directory, which is locked.
+    /// The node's existing data directory, with its lock held.
     Disk(DataDir),
 }
 
-/// Reads a whole backup as a restore would, and changes nothing. `secrets` are the cluster's. Returns what it holds, for people.
+/// Verifies a backup against the cluster's `secrets` without changing anything, and returns a human-readable summary.
 ///
 /// # Errors
-/// [`SoleMemberError`]: a restore from this file would fail for the same reason.
+/// Returns the [`SoleMemberError`] that a restore from this file would fail with.
 pub fn rehearse(file: &Path, secrets: &Path) -> Result<String, NodeError> {
     let refused = |why| SoleMemberError::NoBackup { path: file.to_owned(), why };
     let bytes = read(file).map_err(|source| SoleMemberError::Unreadable { path: file.to_owned(), source })?;
@@ -69,11 +71,8 @@ pub fn rehearse(file: &Path, secrets: &Path) -> Result<String, NodeError> {
 }
 
 impl SoleMember {
-    /// Prepares node `id`, which must have no data, to go on from a backup. `secrets` has the cluster's secrets: the node gets a copy if it
-    /// has none of its own.
-    ///
-    /// # Errors
-    /// [`SoleMemberError`].
+    /// Plans a restore of node `id`, which must have no data, from a backup. The cluster's `secrets` are copied to the
+    /// node if it has none.
     pub fn of_backup(file: &Path, id: NodeId, config: &ClusterConfig, secrets: &Path) -> Result<SoleMember, NodeError> {
         let refused = |why| SoleMemberError::NoBackup { path: file.to_owned(), why };
         let bytes = read(file).map_err(|source| SoleMemberError::Unreadable { path: file.to_owned(), source })?;
@@ -102,10 +101,10 @@ impl SoleMember {
         Ok(SoleMember { node: id, place, path, cluster: description.cluster, replica, from })
     }
 
-    /// Prepares node `id`, which must not run, to go on from its disk.
+    /// Plans a rescue of node `id` from its own disk.
     ///
     /// # Errors
-    /// [`SoleMemberError`]; [`DataDirError::AlreadyRunning`].
+    /// Returns [`DataDirError::AlreadyRunning`] if the node is running, or [`SoleMemberError`].
     pub async fn of_disk(id: NodeId, config: &ClusterConfig) -> Result<SoleMember, NodeError> {
         let path = config.node_directory(id);
         let Some(directory) = DataDir::open_existing(&path, id)? else {
@@ -113,7 +112,7 @@ impl SoleMember {
         };
         let member = directory.member();
         let replica = Replica::of_stopped(member, &directory.raft()).await.map_err(|error| match error {
-            // The usual advice of this error is for a cluster that still runs.
+            // This error's usual hint assumes that the cluster is still running.
             RaftError::Corrupt { path, error, .. } => SoleMemberError::Damaged { path, what: error }.into(),
             error => NodeError::Raft(error),
         })?;
@@ -122,10 +121,10 @@ impl SoleMember {
         Ok(SoleMember { node: id, place, path, cluster, replica, from: Origin::Disk(directory) })
     }
 
-    /// Refuses if other nodes on this machine have newer data of the cluster, or are enough to go on with a majority.
+    /// Checks that the other nodes on this machine neither have newer data nor form a majority.
     ///
     /// # Errors
-    /// [`SoleMemberError`]; their directories cannot be listed.
+    /// Returns [`SoleMemberError`] if a check fails or their directories cannot be listed.
     pub async fn check_neighbours(&self, config: &ClusterConfig) -> Result<(), NodeError> {
         let neighbours = self.neighbours(config).await?;
         match &self.from {
@@ -135,7 +134,7 @@ impl SoleMember {
         Ok(())
     }
 
-    /// The other nodes on this machine that have data of the cluster, unless it is damaged or an older copy.
+    /// Loads the state of the cluster's other nodes on this machine, skipping corrupt and stale ones.
     async fn neighbours(&self, config: &ClusterConfig) -> Result<Vec<(MemberId, Replica)>, NodeError> {
         let mut neighbours = Vec::new();
         let unreadable = |source| SoleMemberError::Unreadable { path: config.data.clone(), source };
@@ -143,14 +142,14 @@ impl SoleMember {
         {
             let directory = match DataDir::open_existing(&path, id) {
                 Ok(Some(directory)) => directory,
-                // This member runs. It did not answer a moment ago, but may do so in the next.
+                // This member is running. It did not respond to the earlier check, but could at any moment.
                 Err(DataDirError::AlreadyRunning { pid, .. })
                     if DataDir::member_at(&path, id).is_some_and(|member| self.former().contains_key(&member)) =>
                 {
                     let nodes = format!("node {id} runs here as process {pid}");
                     return Err(SoleMemberError::Lives { nodes }.into());
                 }
-                // Data in a newer format may also be newer than ours.
+                // Data in a newer format may also be more recent.
                 Err(error @ DataDirError::FormatTooNew { .. }) => return Err(error.into()),
                 // Skip directories without usable data of this cluster.
                 _ => continue,
@@ -165,10 +164,10 @@ impl SoleMember {
         Ok(neighbours)
     }
 
-    /// Refuses the backup if a neighbour's data is not older.
+    /// Rejects the backup if a local node's data is at least as recent.
     fn check_for_backup(&self, mut neighbours: Vec<(MemberId, Replica)>) -> Result<(), SoleMemberError> {
-        // Positions can only be compared if the backup knows the member. The log of any other member may have diverged, so its data counts
-        // as newer.
+        // Log positions are comparable only for members known to the backup. Any other member's log may have diverged,
+        // so treat it as newer.
         let is_known = |member: &MemberId| {
             self.former().contains_key(member) || self.replica.state().removed().any(|gone| gone == *member)
         };
@@ -179,8 +178,8 @@ impl SoleMember {
         }
     }
 
-    /// Refuses a disk if the cluster can still go on with a majority, or if a neighbour knows more. `is_whole` is false if the disk has an
-    /// older copy of the node's data.
+    /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_whole` is false if
+    /// this node's data is stale.
     fn check_for_disk(
         &self,
         me: MemberId,
@@ -211,15 +210,15 @@ impl SoleMember {
         self.cluster
     }
 
-    /// The members that the cluster had, and where they were found.
+    /// Returns the cluster's previous members and their addresses.
     pub fn former(&self) -> &BTreeMap<MemberId, Place> {
         &self.replica.members
     }
 
-    /// Says for the operator with which node and data the cluster would go on.
+    /// Describes the node and data that the cluster would be recovered from, for the operator.
     ///
     /// # Errors
-    /// A file cannot be read.
+    /// Fails if a file cannot be read.
     pub fn in_words(&self) -> Result<String, NodeError> {
         let Replica { position, .. } = self.replica;
         let (node, ledger) = (self.node, self.replica.ledger());
@@ -236,11 +235,11 @@ impl SoleMember {
         Ok(format!("cluster {cluster} goes on with node {node} alone, {what}: {has}"))
     }
 
-    /// Makes the data directory with which the node starts as the only member. An earlier directory stays under another name, which is
-    /// returned.
+    /// Creates the data directory from which the node starts as the only member. An existing directory is preserved
+    /// under a new name, which is returned.
     ///
     /// # Errors
-    /// [`DataDirError`], [`RaftError`]: an earlier directory is as it was.
+    /// Returns [`DataDirError`] or [`RaftError`], leaving any existing directory unchanged.
     pub async fn begin(self) -> Result<Option<PathBuf>, NodeError> {
         if let Origin::Backup { secrets: Some((copy, place)), .. } = &self.from {
             secrets::restore_copy(copy, place)?;
@@ -267,7 +266,7 @@ fn nodes_of(neighbours: &[(MemberId, Replica)]) -> String {
     format::listed(nodes)
 }
 
-/// Reads a backup from a file, or from standard input if the path is `-`. Reads no more than a backup may have, whatever the file is.
+/// Reads a backup from a file, or from stdin if the path is `-`. Stops reading past the maximum backup size.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let input: Box<dyn Read> = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
@@ -275,7 +274,8 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Refuses secrets that lack one of the keys. A key that was retired since is not missed: the secrets still list its id.
+/// Checks that the secrets contain every required key. Keys retired since the backup are accepted, because the secrets
+/// still list their IDs.
 fn check_keys(needed: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
     let file = secrets.join(CLUSTER_KEY_FILE);
     let mut known = BTreeSet::new();
@@ -289,14 +289,14 @@ fn check_keys(needed: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
     }
 }
 
-/// Whether the directory has data of a node. An empty directory counts as none.
+/// Returns whether the directory contains node data. An empty directory does not.
 fn has_data(path: &Path, id: NodeId) -> Result<bool, DataDirError> {
     let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
     Ok(!is_empty && DataDir::open_existing(path, id)?.is_some())
 }
 
-/// The addresses at which others will find the node: the configured ones, or else those that it had before. If the configuration names no
-/// nodes, the earlier addresses come first.
+/// Returns the node's advertised addresses: the configured ones, falling back to its previous ones. The previous
+/// addresses take precedence if the configuration does not list any nodes.
 fn place_of(id: NodeId, config: &ClusterConfig, members: &BTreeMap<MemberId, Place>) -> Result<Place, NodeError> {
     let configured = config.node(id).map(ConfiguredNode::place);
     let before = members.iter().find(|(member, _)| member.node == id).map(|(_, place)| place.clone());

@@ -1,4 +1,4 @@
-//! Why a cluster does not go on from a backup, or from one disk.
+//! Errors from restoring a backup or rescuing a node's disk.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use image_cloud_base::id::{KeyId, LogPosition, NodeId};
 use image_cloud_base::protocol::backup::BackupError;
 use thiserror::Error;
 
-/// Why a cluster does not go on with this node. Nothing was changed.
+/// A restore or rescue that was rejected without changing anything.
 #[derive(Debug, Error)]
 pub enum SoleMemberError {
     #[error("cannot read {path}: {source}; name a backup that `client backup` has made")]
@@ -65,7 +65,7 @@ pub enum SoleMemberError {
 }
 
 impl SoleMemberError {
-    /// Whether the cause is what the user asked for, rather than the state of the machines.
+    /// Returns whether the error is caused by invalid usage rather than by the state of the machines.
     pub const fn is_usage(&self) -> bool {
         let is_state = matches!(
             self,
@@ -79,7 +79,7 @@ impl SoleMemberError {
         !self.is_damage() && !is_state
     }
 
-    /// Whether the backup or the disk is damaged.
+    /// Returns whether the backup or disk is corrupt.
     pub const fn is_damage(&self) -> bool {
         matches!(self, SoleMemberError::NoBackup { why: BackupError::Damaged, .. } | SoleMemberError::Damaged { .. })
     }

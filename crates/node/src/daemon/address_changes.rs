@@ -1,5 +1,5 @@
-//! Follows members that have moved with their data. The leader writes their new addresses into the membership, as `client members replace`
-//! does.
+//! Tracks members that have moved to a new address with their data. The leader updates their addresses in the
+//! membership, as `client members replace` does.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use image_cloud_base::protocol::membership::{Change, ChangeRequest, Place};
 use crate::services::MembershipService;
 use crate::transport::DialError;
 
-/// How often the leader compares the addresses.
+/// Interval between address checks on the leader.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after no address could be changed. A member may have two names, or another member must leave the address first.
+/// Backoff after a round in which no address could be updated, e.g. because a member has two host names or another
+/// member still holds the address.
 const PAUSE: Duration = Duration::from_secs(10);
-/// How long a greeting may take.
 const GREETING: Duration = Duration::from_secs(1);
 
 pub async fn follow(members: MembershipService) {
@@ -24,7 +24,8 @@ pub async fn follow(members: MembershipService) {
         let moved_members = moved_members(&members);
         let mut is_done = moved_members.is_empty();
         for (member, known, place) in moved_members {
-            // A member that answers at both addresses has not moved: somebody chose the one in the membership.
+            // A member that responds at both addresses has not moved: the address in the membership was chosen
+            // deliberately.
             if answers(&members, member, &known.peer).await || !answers(&members, member, &place.peer).await {
                 continue;
             }
@@ -48,8 +49,8 @@ pub async fn follow(members: MembershipService) {
     }
 }
 
-/// On the leader: the members whose own addresses differ from those in the membership, each with its known and its new place. Empty on
-/// other nodes.
+/// Returns `(member, recorded, advertised)` for each member whose advertised addresses differ from the membership.
+/// Empty unless this node is the leader.
 fn moved_members(members: &MembershipService) -> Vec<(MemberId, Place, Place)> {
     let ledger = &members.ledger;
     let me = ledger.shared.member;
@@ -62,19 +63,20 @@ fn moved_members(members: &MembershipService) -> Vec<(MemberId, Place, Place)> {
             true => ledger.shared.place.clone(),
             false => members.links.found(*member)?,
         };
-        // Ignore an unspecified address, and a change between loopback and the network: the other members may not reach it.
+        // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
+        // the new address.
         let is_for_others = !place.http.is_unspecified() && place.http.is_loopback() == known.http.is_loopback();
         (is_for_others && !known.is_at(&place)).then(|| (*member, known.clone(), place))
     });
     compared.collect()
 }
 
-/// Whether this member answers at an address.
+/// Whether `member` responds to a handshake at `address`.
 async fn answers(members: &MembershipService, member: MemberId, address: &Address) -> bool {
     let level = members.ledger.raft.level();
     match members.links.introduce(member.node, address.clone(), level, GREETING).await {
         Ok(introduction) => introduction.member == member,
-        // This is the leader's answer to itself.
+        // The leader dialed itself.
         Err(DialError::Unwelcome { refusal: Refusal::SameNode { node }, .. }) => node == member.node,
         Err(_) => false,
     }

@@ -1,10 +1,10 @@
-//! A node may listen off loopback only if it has its own bundle of secrets.
+//! Validates listen addresses: a non-loopback address requires a secrets bundle.
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTls};
 
 use crate::admin::NodeError;
 
-/// Refuses addresses that the node's secrets do not allow. Returns a warning if HTTP is not encrypted.
+/// Rejects non-loopback addresses if the node has no secrets bundle. Returns a warning if HTTP is not encrypted.
 pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Option<String>, NodeError> {
     let addresses =
         [(node.http.clone(), "nodes.http", "--listen"), (node.peer_address(), "nodes.peer", "--peer-listen")];

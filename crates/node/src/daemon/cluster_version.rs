@@ -1,4 +1,4 @@
-//! Records the cluster's level in the data directory, so that an older program sees that it cannot read the data.
+//! Persists the cluster version in the data directory, so that an older binary can detect incompatible data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::admin::data_dir::DataDir;
 use crate::raft::RaftNode;
 
-/// Pause after a failed write.
+/// Delay before retrying a failed write.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Records the level each time it rises, until Raft has ended.
+/// Persists the cluster version whenever it increases, until Raft stops.
 pub async fn record_level(directory: Arc<DataDir>, raft: RaftNode) {
     let mut views = raft.views();
     loop {

@@ -1,4 +1,4 @@
-//! The composition root: builds the parts of a node that takes part in the cluster, runs them, and stops them again.
+//! The composition root: builds, runs and stops the components of an active cluster member.
 
 use std::iter;
 use std::net::TcpListener;
@@ -44,54 +44,54 @@ use crate::state::quorum::NO_QUORUM_AFTER;
 use crate::transport::listener::{self, ListenerSettings};
 use crate::transport::{NodeTls, OwnStatus};
 
-/// The parts of the process that stay when the node stands by and later takes part again.
+/// Process state that outlives standby periods.
 pub struct Process {
     pub options: NodeOptions,
-    /// The node's data, locked by this process.
+    /// The data directory, locked by this process.
     pub directory: Arc<DataDir>,
-    /// The process whose end also ends this one.
+    /// The parent process. This process exits when the parent does.
     pub parent: Option<Parent>,
 }
 
-/// The node's two listeners, with the settings that decide who may connect.
+/// The node's HTTP and peer listeners, with their access settings.
 pub struct Ports {
-    /// For people and programs.
+    /// Listener for the client API.
     pub http_socket: TcpListener,
     pub http: http::ServerSettings,
-    /// For people in the home network; none without `--home`.
+    /// Listeners on the LAN. Empty without `--home`.
     pub home: Vec<Door>,
-    /// For other nodes.
+    /// Listener for peer connections.
     pub peer_socket: TcpListener,
     pub tls: NodeTls,
-    /// What is renewed while the node runs.
+    /// Reloads certificates while the node runs.
     pub upkeep: Upkeep,
 }
 
-/// How the process goes on after the node has left the cluster.
+/// The next state of the process after the node has stopped.
 pub enum Ending {
-    /// The process ends.
+    /// The process exits.
     Stopped,
-    /// The node stands by, and answers HTTP on this listener meanwhile.
+    /// The node enters standby and keeps serving HTTP on this listener.
     StandsBy(Arc<Standby>, TcpListener),
 }
 
-/// Why a node stops taking part in the cluster.
+/// The reason for stopping an active node.
 enum Reason {
     /// This incarnation of the node was removed from the cluster.
     Removed,
-    /// The process must end. The text says why.
+    /// The process must exit, for the given reason.
     ProcessEnds(&'static str),
-    /// The node was shut down by command.
+    /// The node received a shutdown command.
     ShutDown,
 }
 
-/// Runs the node as a part of the cluster until it is told to stop or to stand by.
+/// Runs the node as a cluster member until it stops or enters standby.
 ///
 /// # Errors
-/// Any error that keeps the node from starting; [`NodeError::Removed`]; a fault of its disk.
+/// Fails on a startup error or a disk fault, or with [`NodeError::Removed`] if the node is removed from the cluster.
 pub async fn take_part(process: Process, tools: Arc<Tools>, ports: Ports) -> Result<Ending, NodeError> {
-    // Listen before anything else. After a stand-by the process still has its signal handler, so a signal that nobody listens for would be
-    // lost.
+    // Subscribe to signals first. After standby the handler is still installed, so a signal without a subscriber would
+    // be lost.
     let mut signals = StopSignals::listen().map_err(NodeError::system)?;
     let Ports { http_socket, http, home, peer_socket, tls, upkeep } = ports;
     let same_socket = http_socket.try_clone().map_err(NodeError::system)?;
@@ -114,7 +114,7 @@ pub async fn take_part(process: Process, tools: Arc<Tools>, ports: Ports) -> Res
         ending = run_until_told(&process, &node, &mut signals, same_socket) => ending,
         fault = fault_of(&network.raft) => Err(fault.into()),
     };
-    // Stop the listener for peers and the heartbeats first, so that peers see at once that the node is gone.
+    // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
     tasks.iter().for_each(JoinHandle::abort);
     join_all(servers.into_iter().map(http::Server::stop)).await;
     network.raft.shutdown().await;
@@ -141,7 +141,7 @@ fn log_start(
     Ok(())
 }
 
-/// Starts the actor, and builds the node's services around it.
+/// Starts the actor and builds the node's services.
 fn start_node(
     process: &Process,
     network: &Network,
@@ -217,7 +217,7 @@ fn start_node(
     })
 }
 
-/// Starts the tasks that run beside the actor, such as the listener for other nodes and the heartbeats to them.
+/// Spawns the background tasks, such as the peer listener and the heartbeat sender.
 fn start_tasks(
     process: &Process,
     network: &Network,
@@ -261,7 +261,7 @@ fn start_tasks(
     ])
 }
 
-/// Waits for a reason to stop, then leaves the cluster in order.
+/// Waits for a stop condition, then shuts down gracefully.
 async fn run_until_told(
     process: &Process,
     node: &Node,
@@ -270,7 +270,7 @@ async fn run_until_told(
 ) -> Result<Ending, NodeError> {
     let Process { options: NodeOptions { id, config, .. }, directory, parent } = process;
     let end_failure = async || {
-        // A closed mailbox means that the node is stopping anyway.
+        // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(CoreInput::Failure(failure_injection::Input::End)).await;
     };
     let reason = tokio::select! {
@@ -296,7 +296,7 @@ async fn run_until_told(
     }
 }
 
-/// Resolves when Raft has stopped by itself, for example because the disk does not sync.
+/// Resolves when Raft stops with a fatal error, such as a failed fsync.
 async fn fault_of(raft: &RaftNode) -> RaftError {
     let mut fault = raft.fault();
     match fault.wait_for(Option::is_some).await {
@@ -305,13 +305,13 @@ async fn fault_of(raft: &RaftNode) -> RaftError {
     }
 }
 
-/// Resolves when this incarnation of the node was removed from the cluster. Its own log says so, or another member.
+/// Resolves when the local log or a peer reports that this incarnation was removed from the cluster.
 async fn was_removed(node: &Node) {
     let me = node.shared.member;
     let (mut own_status, mut memberships) = (node.membership.links.own_status(), node.ledger.raft.memberships());
     let told = own_status.wait_for(|status| *status == OwnStatus::Removed);
     let seen = memberships.wait_for(|membership| membership.removed.contains(&me));
-    // Both waits fail only if the links and Raft have ended. That is handled elsewhere.
+    // Both futures fail only if the peer pool and Raft have stopped, which is handled elsewhere.
     let is_removed = tokio::select! { Ok(_) = told => true, Ok(_) = seen => true, else => false };
     if !is_removed {
         std::future::pending::<()>().await;

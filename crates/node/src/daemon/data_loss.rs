@@ -1,5 +1,5 @@
-//! Handles lost data. A node with an older copy of its own data keeps out of the cluster. If too few members for a majority have kept their
-//! data, each node that sees it tells the operator what to do.
+//! Data loss handling. A node with stale data stays out of the cluster. If fewer than a quorum of members still have
+//! their data, every node that detects this reports the recovery steps to the operator.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,11 +15,13 @@ use crate::admin::data_dir::DataDir;
 use crate::services::Node;
 use crate::state::quorum::lost_majority;
 
-/// How often [`watch_majority`] checks.
+/// Interval between checks in [`watch_majority`].
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Waits until this node knows that its data is an older copy. Its leader says so, or an earlier run has recorded it. Then this records it
-/// on disk, because another leader would not know, and ends Raft, so that the node neither votes nor appends entries.
+/// Stops Raft once the local data is known to be stale, so that the node neither votes nor appends entries.
+///
+/// Staleness is reported by the leader or was recorded by an earlier run. It is persisted, because a later leader could
+/// not detect it.
 pub async fn stop_if_old_copy(directory: &DataDir, node: &Node) -> Infallible {
     let mut own_status = node.membership.links.own_status();
     let told = own_status.wait_for(|status| status.old_copy().is_some()).await;
@@ -34,14 +36,14 @@ pub async fn stop_if_old_copy(directory: &DataDir, node: &Node) -> Infallible {
         node.ledger.raft.shutdown().await;
         let OldCopy { has, had } = old_copy;
         let why = Refusal::OldCopy { caller, has, had }.to_string();
-        // A closed mailbox means that the node is stopping anyway.
+        // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(CoreInput::Election(election::Input::OldCopy { why })).await;
     }
     std::future::pending().await
 }
 
-/// Tells the operator when too few members for a majority have kept their data. Two checks in a row must agree, because a member that was
-/// away may still be learning of the others' new incarnations.
+/// Raises an alarm when fewer than a quorum of members still have their data. Two consecutive checks must agree,
+/// because a member that was unreachable may still be discovering its peers' new incarnations.
 pub async fn watch_majority(node: &Node) -> Infallible {
     let shared = &node.shared;
     let (mut previous, mut reported) = (Vec::new(), Vec::new());

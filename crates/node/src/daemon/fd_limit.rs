@@ -1,14 +1,14 @@
-//! Limits how many file descriptors HTTP connections may take. A node that has none left cannot open the next file of its log.
+//! Caps the file descriptors used by HTTP connections, so that the node can always open its next log segment.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// File descriptors kept for the log, the snapshots, the other nodes and the runtime.
+/// File descriptors reserved for the log, snapshots, peer connections and the runtime.
 const RESERVED: u64 = 768;
 
-/// Raises the limit of open files as far as the system allows. Returns how many connections may be open: at most `wanted`.
+/// Raises the open file limit to the hard limit. Returns the maximum number of connections, at most `wanted`.
 pub fn connections(wanted: u32) -> u32 {
     let limit = getrlimit(Resource::Nofile);
-    // If the system refuses, the present limit counts.
+    // On failure, the current soft limit applies.
     let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }).is_ok();
     let available = if raised { limit.maximum } else { limit.current };
     let allowed = allowed(wanted, available);
@@ -23,7 +23,7 @@ pub fn connections(wanted: u32) -> u32 {
 }
 
 fn allowed(wanted: u32, available: Option<u64>) -> u32 {
-    // Connections get at least half of a small limit, so that both sides have some.
+    // Under a low limit, connections get at least half, so that neither use is starved.
     let available = available.map_or(u64::MAX, |available| available.saturating_sub(RESERVED).max(available / 2));
     wanted.min(u32::try_from(available).unwrap_or(u32::MAX))
 }

@@ -1,4 +1,4 @@
-//! Sends heartbeats to the other nodes. They have their own task, so a busy actor cannot delay them.
+//! Sends heartbeats to peers from a dedicated task, so that a busy actor cannot delay them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use image_cloud_base::time;
 
 use crate::services::Node;
 
-/// Sends a heartbeat to every peer at this interval, until Raft has ended.
+/// Sends a heartbeat to every peer once per `every`, until Raft stops.
 pub async fn send(node: Arc<Node>, every: Duration, workers: u32) {
     let raft = &node.ledger.raft;
     let views = raft.views();
@@ -16,7 +16,7 @@ pub async fn send(node: Arc<Node>, every: Duration, workers: u32) {
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for sequence in 1.. {
         interval.tick().await;
-        // Raft has ended, for example because this node has an older copy of its data. The others must not count on this node.
+        // Raft has stopped, e.g. because the local data is stale. Peers must not consider this node available.
         if views.has_changed().is_err() {
             return;
         }

@@ -1,7 +1,7 @@
-//! Looks after what runs out: records warnings, and takes new certificates and another log level without a restart.
+//! Periodic housekeeping: records resource warnings, and reloads the certificate and log level without a restart.
 //!
-//! Certificates are looked for every minute, and at once after SIGHUP, as `systemctl reload` sends it. A node at a terminal leaves SIGHUP as it
-//! is, because there it means that the terminal is gone.
+//! The certificate is checked every minute and on SIGHUP (`systemctl reload`). If stdin is a terminal, SIGHUP keeps its
+//! default action, because it then means that the terminal was closed.
 
 use std::io::{IsTerminal, stdin};
 use std::net::IpAddr;
@@ -29,10 +29,10 @@ use crate::transport::NodeTls;
 const EVERY: Duration = Duration::from_secs(5);
 const CERTIFICATES_EVERY: Duration = Duration::from_secs(60);
 
-/// The node's secrets. `home` are the addresses of this machine in the home network.
+/// Loads the node's secrets. `home` lists this machine's LAN addresses.
 ///
 /// # Errors
-/// They cannot be used.
+/// Fails if the secrets are unreadable or invalid.
 pub fn secrets_of(options: &NodeOptions, home: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
     let directory = options.config.secrets_directory();
     match &options.secrets_from {
@@ -42,17 +42,17 @@ pub fn secrets_of(options: &NodeOptions, home: &[IpAddr]) -> Result<NodeSecrets,
     }
 }
 
-/// What is renewed while the node runs.
+/// State for reloading the certificate while the node runs.
 pub struct Upkeep {
-    /// The addresses of this machine in the home network.
+    /// This machine's LAN addresses.
     pub home: Vec<IpAddr>,
     pub certificate: Arc<Certificate>,
     pub tls: NodeTls,
-    /// The credentials that are in use.
+    /// The credentials currently in use.
     pub credentials: Credentials,
 }
 
-/// Runs for as long as the node takes part.
+/// Runs the housekeeping loop while the node is active.
 pub async fn watch(options: NodeOptions, directory: Arc<DataDir>, node: Arc<Node>, mut upkeep: Upkeep) {
     let mut hang_up = if stdin().is_terminal() { None } else { signal(SignalKind::hangup()).ok() };
     let mut interval = tokio::time::interval(EVERY);
@@ -77,7 +77,8 @@ pub async fn watch(options: NodeOptions, directory: Arc<DataDir>, node: Arc<Node
     }
 }
 
-/// Takes the certificate on disk, if it is another one. A node that has the authority's key makes a new one when it is time.
+/// Installs the certificate on disk if it has changed. A node that holds the CA key first reissues the certificate if
+/// renewal is due.
 async fn renew(options: &NodeOptions, upkeep: &mut Upkeep) -> Result<(), String> {
     let (options, home) = (options.clone(), upkeep.home.clone());
     let node = options.id;
@@ -96,7 +97,7 @@ async fn renew(options: &NodeOptions, upkeep: &mut Upkeep) -> Result<(), String>
     Ok(())
 }
 
-/// Takes the log level of the configuration file, as it is now.
+/// Re-reads the configuration file and applies its log level.
 fn take_log_level(options: &NodeOptions) {
     match ClusterConfig::load(options.config.origins.file()) {
         Ok(config) => set_log_level(config.log_level.map(LevelFilter::from)),
@@ -115,7 +116,7 @@ fn resources(node: &Node, data: &Path, config: &ClusterConfig, credentials: &Cre
     }
 }
 
-/// Keeps the warnings for the node's status, and records the new ones.
+/// Stores the current warnings for the node status, and records an event for each new one.
 fn take_note(node: &Node, has: Resources, renews_itself: bool) {
     let now = unix_millis();
     let before = node.shared.signs.lock().1.clone();

@@ -1,4 +1,4 @@
-//! Hands the messages of other nodes to the actor. Raft's requests go straight to Raft and do not wait in the actor's mailbox.
+//! Dispatches peer messages to the actor. Raft RPCs bypass the actor's mailbox and go directly to Raft.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::transport::listener::Inbound;
 pub struct InboundHandler(pub Arc<Node>);
 
 impl InboundHandler {
-    /// Logs that a message was dropped because the actor's mailbox is full. The network can lose messages too, so every sender repeats its
-    /// own.
+    /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
+    /// network loss.
     fn dropped(&self, what: &str) {
         log::warn!("node {}: overloaded, {what} is dropped", self.0.shared.node());
     }
@@ -44,7 +44,7 @@ impl Inbound for InboundHandler {
     async fn state_sync(&self, request: StateSync) -> StateSyncResponse {
         match self.0.actor.send(SyncAsked(request)).await {
             Ok(response) => response,
-            // The node is stopping. Do not answer: the other node's deadline ends its wait.
+            // The node is stopping. Send no response and let the peer time out.
             Err(_) => std::future::pending().await,
         }
     }

@@ -1,6 +1,7 @@
-//! `--home`: a node that also serves its machine's home network. There it speaks TLS and admits people with an invitation, and beside that
-//! it goes on listening on loopback for programs of this machine. The nodes know one another at loopback addresses, so another address in
-//! the home network concerns neither the membership nor the configuration.
+//! LAN listeners for `--home`.
+//!
+//! On the LAN, the node uses TLS and admits invited users. It keeps listening on loopback for local clients. Nodes
+//! reach each other over loopback, so a change of LAN address affects neither the membership nor the configuration.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -14,10 +15,10 @@ use crate::admin::NodeError;
 use crate::http::{self, Access, Certificate, Door, ServerSettings};
 use crate::transport::lan_addresses;
 
-/// Returns the addresses of this machine at which its nodes serve the home network: the named ones, else those that the system has.
+/// Returns the LAN addresses to listen on: `named`, or the detected addresses if it is empty.
 ///
 /// # Errors
-/// There is none, one is not of this machine, or the nodes are not for this machine alone.
+/// Fails if there is no LAN address, a requested address is not local, or the cluster is not loopback-only.
 pub fn home_addresses(config: &ClusterConfig, named: &[IpAddr]) -> Result<Vec<IpAddr>, NodeError> {
     if let Some(node) = config.nodes.iter().find(|node| !node.http.is_loopback()) {
         return Err(NodeError::FoundElsewhere { address: node.http.clone() });
@@ -38,11 +39,11 @@ pub fn home_addresses(config: &ClusterConfig, named: &[IpAddr]) -> Result<Vec<Ip
     }
 }
 
-/// Returns the addresses at which a starting node serves the home network. If the machine is in no network, the node starts all the same:
-/// the other nodes need it.
+/// Returns the LAN addresses to listen on at startup. An offline machine is not an error, because the other nodes
+/// depend on this one.
 ///
 /// # Errors
-/// As [`home_addresses`].
+/// See [`home_addresses`].
 pub(super) fn addresses_at_start(options: &NodeOptions) -> Result<Vec<IpAddr>, NodeError> {
     let Some(named) = &options.home else { return Ok(Vec::new()) };
     match home_addresses(&options.config, named) {
@@ -54,7 +55,7 @@ pub(super) fn addresses_at_start(options: &NodeOptions) -> Result<Vec<IpAddr>, N
     }
 }
 
-/// Opens a door for each address in the home network. `own` has the settings of the node's own door.
+/// Binds a listener on each LAN address. `own` holds the settings of the node's primary listener.
 pub(super) fn doors(
     node: &ConfiguredNode,
     addresses: &[IpAddr],
@@ -63,7 +64,7 @@ pub(super) fn doors(
 ) -> Result<Vec<Door>, NodeError> {
     let open = |address: &IpAddr| -> Result<Door, NodeError> {
         let listener = bind(node.id, &SocketAddr::new(*address, node.http.port()).into(), "--home")?;
-        // Paths of this machine do not concern callers from another one.
+        // Do not expose local paths to remote clients.
         let token_file = format!("data/cluster/{ADMIN_TOKEN_FILE}");
         let access = Access { every_call: true, token_file, ..own.access.clone() };
         let settings = ServerSettings { access, tls: Some(http::server_config(certificate.clone())?), ..own.clone() };

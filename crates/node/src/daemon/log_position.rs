@@ -1,4 +1,4 @@
-//! Answers what greetings between nodes ask about Raft's logs.
+//! Provides Raft log positions for the peer handshake.
 
 use std::sync::{Arc, Weak};
 
@@ -12,24 +12,24 @@ use tokio::sync::SetOnce;
 use crate::raft::RaftNode;
 use crate::transport::log_position::Logs;
 
-/// Raft, for the links. They open before Raft, which speaks over them, so it is set later. The reference is weak, because a cycle would
-/// keep Raft from ever ending.
+/// The transport's handle to Raft. It is set after construction, because Raft depends on the transport. The reference
+/// is weak, because a cycle would keep Raft alive forever.
 #[derive(Debug)]
 pub struct RaftLogs {
     raft: SetOnce<Weak<RaftNode>>,
-    /// The cluster's level when the node last ran. It counts until Raft has read the level from its log again.
+    /// The cluster version from the previous run. Applies until Raft has replayed the version from its log.
     last_level: Level,
 }
 
 impl RaftLogs {
-    /// Greetings wait until [`open`](Self::open) is called.
+    /// Creates an unset handle. Handshakes block until [`open`](Self::open) is called.
     pub fn new(last_level: Level) -> Self {
         RaftLogs { raft: SetOnce::new(), last_level }
     }
 
-    /// Lets greetings begin, because Raft is open.
+    /// Sets the Raft handle and unblocks handshakes.
     pub fn open(&self, raft: &Arc<RaftNode>) {
-        // This cannot fail: Raft is opened only once.
+        // Cannot fail: Raft is opened only once.
         let _ = self.raft.set(Arc::downgrade(raft));
     }
 
@@ -50,7 +50,7 @@ impl Logs for RaftLogs {
         async {
             match self.raft().await.log_end().await {
                 Some(end) => end,
-                // Raft has ended. Do not answer with an older value: this node may have confirmed more entries since.
+                // Raft has stopped. Never return a stale position: this node may have acknowledged more entries since.
                 None => std::future::pending().await,
             }
         }

@@ -1,4 +1,5 @@
-//! The process of a node: its options, how it starts, takes part, stops and stands by. Only this folder knows all parts of a node.
+//! The node process: options, startup, shutdown and standby. This is the only module that depends on all of a node's
+//! components.
 
 mod address_changes;
 mod bind_policy;
@@ -29,16 +30,18 @@ pub use lan::home_addresses;
 pub use options::NodeOptions;
 pub use startup::run;
 
-/// Logs to standard error as `RUST_LOG` says. Without it, nodes log at `level`, or else at info, and libraries log little.
+/// Initializes logging to stderr according to `RUST_LOG`. If it is unset, nodes log at `level` (default: info) and
+/// dependencies are mostly silenced.
 pub fn init_logging(level: Option<LevelFilter>) {
-    // If `RUST_LOG` is only a level, it is for the nodes, and libraries stay as quiet as without it.
+    // A bare level in `RUST_LOG` applies only to our crates. Dependencies keep their default filters.
     let of_variable = std::env::var("RUST_LOG").ok().and_then(|text| text.trim().parse().ok());
     let level = of_variable.or(level);
-    // Strangers can send anything to a port. That is no error of this node and must not fill its log. Faults of `openraft` are logged by
-    // our `raft` module. The level may change while the node runs (`set_log_level`), so the filter lets everything of ours pass.
+    // Malformed requests from arbitrary clients are not node errors and must not flood the log. Our `raft` module logs
+    // `openraft` faults. The level can change at run time (`set_log_level`), so the filter passes all of our own
+    // records.
     let default = "trace,openraft=off,actix_server=warn,actix_http=off,tracing::span=off";
     let mut logger = env_logger::Builder::from_default_env();
-    // Show the names of modules only if `RUST_LOG` filters by module.
+    // Show module names only if `RUST_LOG` filters by module.
     let names_modules = is_rust_log_set() && of_variable.is_none();
     if !names_modules {
         logger.parse_filters(default);
@@ -50,10 +53,10 @@ pub fn init_logging(level: Option<LevelFilter>) {
     }
 }
 
-/// Whether a variable says how much is logged. Then the configuration does not.
+/// Whether an environment variable sets the log level, overriding the configuration.
 static IS_LEVEL_CHOSEN: AtomicBool = AtomicBool::new(true);
 
-/// Logs at the level of the configuration from now on, unless a variable says how much is logged.
+/// Applies the configured log level, unless an environment variable overrides it.
 pub fn set_log_level(level: Option<LevelFilter>) {
     if !IS_LEVEL_CHOSEN.load(Ordering::Relaxed) {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));

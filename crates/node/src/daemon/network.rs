@@ -1,4 +1,4 @@
-//! Raft, and the connections to other nodes that carry it.
+//! Sets up Raft and the peer connections that it uses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ use crate::raft::{RaftNode, RaftTransport, TransportError};
 use crate::transport::{CONNECT_TIMEOUT, CallError, Faults, Gate, LinkSettings, Links, NodeTls};
 
 pub struct Network {
-    /// The nodes that the configuration names; none for a node that joins.
+    /// The nodes listed in the configuration. Empty for a joining node.
     pub configured: Vec<ConfiguredNode>,
     pub gate: Gate,
     pub faults: Faults,
     pub links: Links,
     pub logs: Arc<RaftLogs>,
-    /// `logs` has only a weak reference to Raft, so this one must stay.
+    /// Keeps Raft alive: `logs` holds only a weak reference.
     pub raft: Arc<RaftNode>,
 }
 
@@ -37,7 +37,7 @@ impl Network {
     pub async fn open(options: &NodeOptions, directory: &DataDir, tls: &NodeTls) -> Result<Network, NodeError> {
         let NodeOptions { id, config, seed, place, .. } = options;
         let member = directory.member();
-        // A node that joins does not call other nodes. It is called when it is added, and then learns of the others.
+        // A joining node does not dial peers. It is contacted when it is added, and then discovers the other members.
         let knows_others = options.first_start != FirstStart::Never;
         let configured = if knows_others { config.nodes.clone() } else { Vec::new() };
         let others = configured.iter().filter(|node| node.id != *id);
@@ -53,7 +53,7 @@ impl Network {
         let transport = Arc::new(LinkTransport(links.clone()));
         let raft = Arc::new(RaftNode::open(raft_settings(config, member, directory), transport).await?);
         logs.open(&raft);
-        // The membership in the log is newer than the configuration.
+        // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
         links.follow(&membership);
         warn_if_address_differs(&membership, member, place);
@@ -75,7 +75,7 @@ impl Network {
     }
 }
 
-/// Warns if this node's address is not the one in the membership, and says what to do.
+/// Logs a warning with the remedy if this node's advertised addresses differ from the membership.
 fn warn_if_address_differs(membership: &Membership, me: MemberId, place: &Place) {
     if let Some(known) = membership.places.get(&me)
         && !known.is_at(place)
@@ -96,7 +96,7 @@ fn warn_if_address_differs(membership: &Membership, me: MemberId, place: &Place)
     }
 }
 
-/// Sends Raft's requests over the links.
+/// Sends Raft RPCs over the peer connections.
 struct LinkTransport(Links);
 
 impl RaftTransport for LinkTransport {

@@ -1,4 +1,4 @@
-//! The options with which a node is started, and the binding of its addresses.
+//! Node startup options and socket binding.
 
 use std::io;
 use std::net::{IpAddr, TcpListener};
@@ -17,25 +17,25 @@ use crate::transport::dns::look_up;
 pub struct NodeOptions {
     pub id: NodeId,
     pub config: ClusterConfig,
-    /// Which nodes the first start of the cluster waits for.
+    /// The nodes required to bootstrap the cluster.
     pub first_start: FirstStart,
-    /// The addresses at which other nodes and clients find this one.
+    /// The addresses advertised to peers and clients.
     pub place: Place,
-    /// Whether the home network is served too, and at which addresses of this machine; without any, at those that are found.
+    /// LAN addresses to listen on. `None` disables LAN access, and an empty list means auto-detect.
     pub home: Option<Vec<IpAddr>>,
-    /// The directory with the cluster's secrets, for a node that joins a cluster on the same machine with its own data directory.
+    /// The secrets directory of a cluster on the same machine, for a node that joins it with a separate data directory.
     pub secrets_from: Option<PathBuf>,
-    /// Seed of jitter and random failures.
+    /// Random seed for jitter and injected failures.
     pub seed: u64,
-    /// Stop when standard input ends, so that the node does not outlive its parent process.
+    /// Exit on EOF on stdin, so that the node does not outlive its parent process.
     pub exit_with_parent: bool,
 }
 
-/// Connections that may wait to be accepted.
+/// Length of the accept queue.
 const BACKLOG: i32 = 1024;
 
-/// Binds an address. If its name has several IP addresses, this takes the first one that belongs to this machine. The standard library sets
-/// `SO_REUSEADDR`, so a node can restart at once.
+/// Binds `address`. If a host name resolves to several IP addresses, the first local one is used. The standard library
+/// sets `SO_REUSEADDR`, so a node can restart immediately.
 pub(super) fn bind(node: NodeId, address: &Address, flag: &'static str) -> Result<TcpListener, NodeError> {
     let places = look_up(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
     let is_elsewhere = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
@@ -43,7 +43,7 @@ pub(super) fn bind(node: NodeId, address: &Address, flag: &'static str) -> Resul
     let socket = bound
         .unwrap_or_else(|| Err(io::ErrorKind::AddrNotAvailable.into()))
         .map_err(|source| NodeError::PortInUse { address: address.clone(), flag, source })?;
-    // The standard library asks for a backlog of 128. If the system refuses more, it stays at that.
+    // Best effort: on failure, the standard library's backlog of 128 remains in effect.
     let _ = rustix::net::listen(&socket, BACKLOG);
     // Some systems map their own host name to a loopback address in /etc/hosts.
     if !address.is_loopback()

@@ -1,4 +1,5 @@
-//! Records which members fall silent, come back, are added and removed. Only the coordinator does, so that each change is told once.
+//! Records an event when a member becomes unreachable, recovers, joins or is removed. Only the coordinator records
+//! them, to avoid duplicates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::services::Node;
 
 const EVERY: Duration = Duration::from_millis(500);
 
-/// Runs for as long as the node takes part.
+/// Reports presence changes while the node is active.
 pub async fn tell(node: Arc<Node>) {
     let shared = &node.shared;
     let mut interval = tokio::time::interval(EVERY);
@@ -24,7 +25,7 @@ pub async fn tell(node: Arc<Node>) {
             voters: membership.next_voters,
             present: shared.present(PRESENT),
         };
-        // The others follow the changes too, so that a new coordinator goes on where the last one stopped.
+        // Every node tracks the changes, so that a new coordinator resumes where the previous one stopped.
         let events = presence.step(now(), &seen);
         if shared.view().coordinator.is_none_or(|coordinator| coordinator.node != shared.node()) {
             continue;

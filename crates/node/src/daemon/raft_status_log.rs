@@ -1,4 +1,5 @@
-//! Logs what the node does in Raft: when its role changes, soon after that, and then ever less often. `RUST_LOG=debug` shows a line a second.
+//! Logs the node's Raft status on every role change, and then with exponential backoff. `RUST_LOG=debug` logs it every
+//! second.
 
 use std::time::Duration;
 
@@ -11,11 +12,11 @@ use crate::raft::RaftNode;
 
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The first and the longest pause before a node says that all goes on. Each pause is twice as long as the one before.
+/// Bounds of the interval between status lines. The interval doubles after each line.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
-/// Runs until Raft has ended.
+/// Logs the Raft status until Raft stops.
 pub async fn tell(me: MemberId, raft: RaftNode) {
     let views = raft.views();
     let mut interval = tokio::time::interval(EVERY);
@@ -27,7 +28,7 @@ pub async fn tell(me: MemberId, raft: RaftNode) {
             let view = views.borrow();
             (line(me, &view, raft.forwarded_calls()), view.term, view.leader)
         };
-        // In term 0 the cluster has not begun, and there is nothing to tell.
+        // In term 0 the cluster is not bootstrapped yet, so there is nothing to report.
         if line == last_line || term.0 == 0 {
             continue;
         }
@@ -48,7 +49,8 @@ pub async fn tell(me: MemberId, raft: RaftNode) {
     }
 }
 
-/// Role, term, length of the log, and what was forwarded. A leader forwards entries to the others, and they forward calls to the leader.
+/// Formats the role, term, log length and forwarding counts: entries replicated to each follower on the leader, calls
+/// forwarded to the leader on other nodes.
 fn line(me: MemberId, view: &RaftView, forwarded_calls: u64) -> String {
     let entries = |number: u64| count(number, "entry", "entries");
     let (role, forwarded) = match view.leader {

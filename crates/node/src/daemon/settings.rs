@@ -1,4 +1,4 @@
-//! Turns the configuration into the settings of Raft and of the modules in `core`.
+//! Converts the configuration into settings for Raft and the `core` modules.
 
 use std::time::Duration;
 
@@ -18,13 +18,15 @@ pub fn cpu_cores() -> u32 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32)
 }
 
-/// Threads that serve HTTP: half as many as there are cores, but at least two. With a single one, a leader on two cores has one of them idle
-/// while requests wait: a fourth fewer views and single writes get done. In return, image jobs would be a tenth faster.
+/// Returns the number of HTTP threads: half the cores, but at least two.
+///
+/// With one thread, a leader on two cores leaves one core idle while requests queue. That lowers the throughput of
+/// views and single writes by 25%, although image jobs run 10% faster.
 pub fn http_threads() -> usize {
     (cpu_cores() as usize / 2).max(2)
 }
 
-/// Image workers of the node: as configured, else one for each CPU core.
+/// Returns the configured number of image workers, or one per CPU core by default.
 pub fn worker_count(config: &ClusterConfig) -> u32 {
     if config.jobs.workers > 0 { config.jobs.workers } else { cpu_cores() }
 }
@@ -122,7 +124,7 @@ mod tests {
 
     use super::*;
 
-    /// A default must mean the same in docs, tests and nodes.
+    /// Docs, tests and running nodes must agree on the defaults.
     #[test]
     fn the_defaults_of_the_cores_are_those_of_the_configuration() {
         let (config, id) = (ClusterConfig::default(), NodeId(1));

@@ -1,4 +1,4 @@
-//! The port for links to pictures, which has nothing else on it.
+//! The dedicated listener for share links.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use crate::admin::NodeError;
 use crate::http;
 use crate::services::{LinkPlace, Node};
 
-/// The port for links: the HTTP port + 2000.
+/// Returns the share link port: the HTTP port + 2000.
 fn port_beside(http: u16) -> Option<u16> {
     http.checked_add(2000)
 }
 
-/// Serves links. Where another program has the port, the node does without.
+/// Starts the share link server. If the port is in use, the node runs without it.
 pub fn serve(node: &Arc<Node>) -> Result<Option<http::Server>, NodeError> {
     let Some(port) = port_beside(node.shared.address.port()) else { return Ok(None) };
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
@@ -29,7 +29,7 @@ pub fn serve(node: &Arc<Node>) -> Result<Option<http::Server>, NodeError> {
     }
 }
 
-/// Where links are opened: at the address of the settings, else on this machine.
+/// Returns the base URL of share links: the configured address, or loopback by default.
 pub fn place(config: &ClusterConfig, http: u16) -> LinkPlace {
     match &config.links.address {
         Some(address) => LinkPlace { address: format!("{}/", address.trim_end_matches('/')), is_public: true },

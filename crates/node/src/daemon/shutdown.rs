@@ -1,10 +1,14 @@
-//! A planned stop: the node takes no new jobs, hands the lead to another node, and finishes the jobs that it has accepted.
+//! Graceful shutdown, which lets a node restart without losing requests.
 //!
-//! So a node can be restarted without losing a request. SIGTERM or Ctrl-C sets its state to Stopping: it refuses jobs, and the others
-//! neither place jobs on it nor elect it. If it is the coordinator, it hands over to the best ready voter. That takes a few milliseconds,
-//! at most a second. Then it waits at most another second until the writes that it has taken are answered. It still votes while it finishes
-//! its jobs (at most `jobs.finish_s`), and then ends. A second signal, at least half a second after the first, ends it without finishing
-//! the jobs. `client shutdown` does the same, but the process stays and stands by (`standby.rs`).
+//! 1. SIGTERM or Ctrl-C sets the state to Stopping. The node rejects new jobs, and its peers neither assign jobs to it
+//!    nor elect it.
+//! 2. A coordinator transfers leadership to the best ready voter. This usually takes a few milliseconds and times out
+//!    after one second.
+//! 3. The node waits up to one more second for its pending writes to complete.
+//! 4. It keeps voting while it finishes its accepted jobs (for at most `jobs.finish_s`), and then exits.
+//!
+//! A second signal, at least 500 ms after the first, exits without finishing the jobs. `client shutdown` follows the
+//! same steps, but the process enters standby (`standby.rs`) instead of exiting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,20 +23,22 @@ use crate::actor::StopCommanded;
 use crate::raft::RaftNode;
 use crate::services::Node;
 
-/// How long the hand-over before a stop may take. It usually takes a few milliseconds. If it fails, the others elect a leader once this
-/// node is gone.
+/// Timeout for the leadership transfer, which usually takes a few milliseconds. If it fails, the peers elect a leader
+/// after this node exits.
 const HAND_OVER_LIMIT: Duration = Duration::from_secs(1);
 
-/// How often, and how long ago at most, something must have asked whether the node is ready, to be taken for a load balancer.
+/// A load balancer is assumed to be present after this many readiness probes, if the last one is within `ASKED_LATELY`.
 const ASKS: u64 = 3;
 const ASKED_LATELY: Duration = Duration::from_secs(15);
 
-/// How long the node waits until the writes that it took before the hand-over are answered. The next leader commits them, so this node must
-/// still hear it.
+/// Timeout for writes accepted before the leadership transfer. The new leader commits them, so this node must stay
+/// connected to it.
 const WRITES_LIMIT: Duration = Duration::from_secs(1);
 
-/// Leaves the cluster in order. `is_told` says that the process was already told to end. Returns whether it must end, because of `is_told`
-/// or of a signal that came meanwhile. A signal to a process that was already told ends the wait at once, without finishing the jobs.
+/// Shuts the node down gracefully. Returns whether the process must exit: either `is_told` was set or a signal arrived
+/// during shutdown.
+///
+/// If the process is already exiting, a further signal aborts the shutdown without finishing the jobs.
 pub async fn leave(
     node: &Node,
     why: &'static str,
@@ -53,7 +59,7 @@ pub async fn leave(
     }
 }
 
-/// Goes on for a while if something asks again and again whether the node is ready: a load balancer sends requests until it has noticed.
+/// Keeps serving for `drain` if a load balancer is probing readiness, because it sends requests until a probe fails.
 async fn let_others_notice(node: &Node, drain: Duration) {
     let (times, last) = *node.shared.asked_ready.lock();
     if times >= ASKS && now().since(last) < ASKED_LATELY {
@@ -61,7 +67,7 @@ async fn let_others_notice(node: &Node, drain: Duration) {
     }
 }
 
-/// Takes at most a second for the hand-over, another for the writes that were taken, and `finish` for the jobs.
+/// Waits up to one second for the leadership transfer, one more for pending writes, and `finish` for running jobs.
 async fn leave_in_order(node: &Node, why: &'static str, finish: Duration) {
     if node.shared.view().state == NodeState::Failed {
         return;
@@ -69,7 +75,7 @@ async fn leave_in_order(node: &Node, why: &'static str, finish: Duration) {
     let (me, raft) = (node.shared.node(), &node.ledger.raft);
     let mut views = raft.views();
     let handing_over = async {
-        // If the mailbox is closed or Raft has ended, this node does not lead.
+        // If the mailbox is closed or Raft has stopped, this node is not the leader.
         if node.actor.send(StopCommanded(why)).await.unwrap_or(false) {
             let _ = views.wait_for(|view| view.leader.is_some_and(|leader| leader != me)).await;
         }
@@ -91,7 +97,7 @@ async fn leave_in_order(node: &Node, why: &'static str, finish: Duration) {
     }
 }
 
-/// Resolves when no other voter answers, for example because all nodes were told to stop. Then nobody can take over.
+/// Resolves when no other voter responds, e.g. during a cluster-wide shutdown. Leadership cannot be transferred then.
 async fn is_the_last(raft: &RaftNode) {
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -102,13 +108,13 @@ async fn is_the_last(raft: &RaftNode) {
     }
 }
 
-/// The process that started this one and keeps its standard input open. When the input ends, the parent is gone.
+/// The parent process, which holds this process's stdin open. EOF means that it has exited.
 #[derive(Clone)]
 pub struct Parent(Arc<Mutex<mpsc::Receiver<String>>>);
 
 impl Parent {
-    /// Starts to read standard input. A separate thread does that, and nobody waits for it: tokio's standard input would keep the runtime
-    /// from ending until another line comes.
+    /// Starts reading stdin on a detached thread. Tokio's stdin would block runtime shutdown until the next line
+    /// arrives.
     pub fn listen() -> Parent {
         let (sender, receiver) = mpsc::channel(8);
         std::thread::spawn(move || {
@@ -123,9 +129,10 @@ impl Parent {
     }
 }
 
-/// Resolves when the process must end, and says why.
+/// Resolves with the reason when the process must exit.
 ///
-/// A node in a simulated failure ignores the network. Its parent can still end the failure, with the line `recover`.
+/// A node ignores the network during a simulated failure, so its parent can end the failure by writing the line
+/// `recover` to stdin.
 pub async fn told_to_stop(
     signals: &mut StopSignals,
     parent: Option<&Parent>,

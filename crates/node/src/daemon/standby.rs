@@ -1,6 +1,7 @@
-//! A node that was shut down by command and stands by. Its process still runs and answers HTTP (`http/standby.rs`). Raft, the actor and the
-//! port for other nodes are closed, and all that the node had in memory is gone. When it is told to restart, it begins from its disk, as a
-//! new process does.
+//! Standby mode, entered after a shutdown command.
+//!
+//! The process keeps serving HTTP (`http/standby.rs`), but Raft, the actor and the peer listener are stopped and all
+//! in-memory state is dropped. On restart, the node recovers from disk like a new process.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use crate::admin::NodeError;
 use crate::http::{self, ServerSettings, Standby};
 use crate::services::Node;
 
-/// The status that the node reports while it stands by.
+/// Captures the status that the node reports in standby.
 ///
 /// # Errors
-/// The actor has ended.
+/// Fails if the actor has stopped.
 pub async fn standby_status(node: &Node) -> Result<Arc<Standby>, NodeError> {
     let status = node.status().await.map_err(|problem| NodeError::System(problem.detail))?;
     let shared = &node.shared;
-    // Clear what the node cannot know while it stands by.
+    // Clear the fields that are unknown in standby.
     let status = NodeStatus {
         stands_by: true,
         role: RaftRole::Follower,
@@ -50,10 +51,11 @@ pub async fn standby_status(node: &Node) -> Result<Arc<Standby>, NodeError> {
     }))
 }
 
-/// Stands by until the node is told to restart, and returns the listener for that. Returns none if the process must end.
+/// Stays in standby until a restart is requested, and returns the listener to restart with. Returns `None` if the
+/// process must exit.
 ///
 /// # Errors
-/// The system refused the socket or the signals.
+/// Fails if the HTTP server or the signal handlers cannot be set up.
 pub async fn wait(
     standby: Arc<Standby>,
     settings: ServerSettings,
@@ -76,6 +78,6 @@ pub async fn wait(
         }
     };
     server.stop().await;
-    // A signal that came meanwhile ends the process, even if it was told to restart.
+    // A pending signal takes precedence over a restart request.
     Ok(next.filter(|_| signals.next().now_or_never().is_none()))
 }

@@ -1,5 +1,5 @@
-//! Starts the process of a node: binds its ports, opens its data directory, reads its secrets, and runs the node each time that it takes
-//! part.
+//! The node's entry point: binds the ports, opens the data directory, loads the secrets, and alternates between active
+//! and standby modes.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -24,10 +24,10 @@ use crate::jobs::Tools;
 use crate::state::Keys;
 use crate::transport::NodeTls;
 
-/// Runs a node until Ctrl-C, SIGTERM or the end of its parent.
+/// Runs a node until Ctrl-C, SIGTERM or the exit of its parent process.
 ///
 /// # Errors
-/// Everything that keeps it from starting, and a fault of its disk while it runs.
+/// Fails on a startup error or a disk fault at run time.
 pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     let configured = options.config.node(options.id)?.clone();
     let exposed = bind_policy::check(&options.config, &configured)?;
@@ -40,7 +40,7 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     let (mut http_socket, mut peer_socket) = (bind(options.id, &configured.http, "--listen")?, bind_for_peers()?);
     let directory = Arc::new(DataDir::open(&options.config.node_directory(options.id), options.id)?);
     let parent = options.exit_with_parent.then(Parent::listen);
-    // Each pass runs the node once. After a stand-by it begins as a new process would.
+    // One iteration per active period. After standby, the node starts like a new process.
     loop {
         let home = lan::addresses_at_start(&options)?;
         let secrets = secrets_of(&options, &home)?;
@@ -61,10 +61,10 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     }
 }
 
-/// Runs a task in its own actor system. When the system ends, everything that the task has started ends too.
+/// Runs `task` in a dedicated actor system. Everything that it spawned is dropped with the system.
 fn in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'static) -> Result<T, NodeError> {
-    // The actor, Raft and the connections to peers share the main thread. None of them computes for long, and on separate threads each
-    // message between them would have to wake one. Images and most of HTTP have their own threads.
+    // The actor, Raft and the peer connections share the main thread. None of them is CPU-bound, and separate threads
+    // would add a wakeup to every message between them. Image jobs and most HTTP handling run on other threads.
     let runtime = || {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -72,7 +72,7 @@ fn in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'sta
             .expect("a tokio runtime needs only what the process can have at its start")
     };
     let system = System::with_tokio_rt(runtime);
-    // Spawn the task: the future that `block_on` itself runs is polled whenever any actor wakes.
+    // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
     system
         .block_on(async { actix::spawn(task).await })
         .unwrap_or_else(|ended| Err(NodeError::System(ended.to_string())))
@@ -87,15 +87,15 @@ fn http_settings(
 ) -> Result<http::ServerSettings, NodeError> {
     let is_tls = config.http.is_tls(&node.http);
     let tls = is_tls.then(|| http::server_config(certificate.clone())).transpose()?;
-    // Refusals name the token's file. The full path helps callers on this machine. Callers from elsewhere have the file in another place,
-    // and the paths of this machine do not concern them.
+    // Error responses name the token file. Local clients get the full path. Remote clients keep the file elsewhere and
+    // should not see local paths.
     let token_file = match config.secrets {
         None => config.secrets_directory().join(ADMIN_TOKEN_FILE).display().to_string(),
         Some(_) => format!("secrets/operator/{ADMIN_TOKEN_FILE}"),
     };
     let every_call = config.http.needs_token(&node.http);
     let hosts = config.http.hosts.clone();
-    // All doors together admit as many as the configuration says.
+    // The configured connection limit is split evenly across all listeners.
     let connections = fd_limit::connections(config.http.connections) / (1 + home.len() as u32);
     let access = http::Access {
         cluster: credentials.cluster.clone(),

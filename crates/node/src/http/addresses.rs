@@ -1,5 +1,7 @@
-//! Where callers find the nodes. With `--home` the members know one another at loopback addresses, which on another machine lead back to that
-//! machine. So callers from the home network are told the address at which they have called, with the port of the node.
+//! Translates node addresses for clients.
+//!
+//! With `--home`, members reach each other over loopback addresses, which are useless on another machine. LAN clients
+//! get the IP address that they connected to, combined with the target node's port.
 
 use std::net::SocketAddr;
 
@@ -9,7 +11,7 @@ use image_cloud_base::protocol::address::Address;
 use super::authorization::Access;
 use crate::services::Node;
 
-/// Returns the address of a node for this caller, if it is another one than the members use.
+/// Maps a member's loopback address to its LAN equivalent, if the request arrived on a LAN listener.
 pub fn at_home(request: &HttpRequest, address: &str) -> Option<SocketAddr> {
     let access = request.app_data::<web::Data<Access>>()?;
     let own = request.app_config().local_addr().ip();
@@ -17,13 +19,13 @@ pub fn at_home(request: &HttpRequest, address: &str) -> Option<SocketAddr> {
     access.home.contains(&own).then(|| SocketAddr::new(own, address.port()))
 }
 
-/// Returns the URL of a node for this caller. `url` is the one that the members use.
+/// Rewrites `url`, the URL that members use, so that this client can reach it.
 pub fn for_caller(request: &HttpRequest, url: String) -> String {
     let there = url.split_once("://").and_then(|(_, address)| at_home(request, address));
     there.map_or(url, |there| format!("https://{there}"))
 }
 
-/// Returns the addresses at which other machines find the members with TLS. Empty if all members listen for this machine alone.
+/// Returns the members' TLS addresses that are reachable from other machines. Empty if all members are loopback-only.
 pub fn for_other_machines(node: &Node, access: &Access) -> Vec<Address> {
     let (here, elsewhere): (Vec<_>, Vec<_>) = node.ledger.addresses().into_iter().partition(Address::is_loopback);
     let ports = || here.iter().map(Address::port);
@@ -45,7 +47,7 @@ mod tests {
     use super::*;
     use crate::http::TokenFile;
 
-    /// An address of loopback would lead a caller from the home network to his own machine.
+    /// A loopback URL would point a LAN client at its own machine.
     #[test]
     fn callers_from_the_home_network_get_no_loopback_address() {
         let url_for = |home: Vec<IpAddr>, url: &str| {
@@ -56,7 +58,7 @@ mod tests {
             let request = TestRequest::default().app_data(web::Data::new(access)).to_http_request();
             for_caller(&request, url.to_owned())
         };
-        // The address at which the library's test requests arrive stands for that in the home network.
+        // Treat the local address of actix's test requests as the LAN address.
         let own = TestRequest::default().to_http_request().app_config().local_addr().ip();
         assert_eq!(url_for(vec![own], "http://127.0.0.1:8002"), format!("https://{own}:8002"));
         assert_eq!(url_for(vec![own], "https://10.0.0.2:8001"), "https://10.0.0.2:8001", "found from everywhere");

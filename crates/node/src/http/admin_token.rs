@@ -1,4 +1,4 @@
-//! The admin token in a running node, which follows its file: a new token counts at once, and the old one no more.
+//! Hot reloading of the admin token: a new token in the file replaces the old one without a restart.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use image_cloud_base::config::secrets::AdminToken;
 use image_cloud_base::time::{Moment, now};
 use parking_lot::Mutex;
 
-/// How old the token in memory may be.
+/// Maximum age of the cached token.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The file of the admin token, and what it held last.
+/// The admin token file and its cached contents.
 #[derive(Debug)]
 pub struct TokenFile {
     path: PathBuf,
@@ -19,10 +19,10 @@ pub struct TokenFile {
 
 #[derive(Debug)]
 struct Loaded {
-    /// When the file was looked at last.
+    /// Time of the last read attempt.
     at: Moment,
     token: AdminToken,
-    /// Why the file could not be read then. The log says so once, not with each look.
+    /// Error from the last read attempt, retained so that it is logged only once.
     fault: Option<String>,
 }
 
@@ -31,7 +31,7 @@ impl TokenFile {
         TokenFile { path, loaded: Mutex::new(Loaded { at: now(), token, fault: None }) }
     }
 
-    /// The token as it is on disk. If the file cannot be read, the previous one counts on.
+    /// Returns the current token. If the file is unreadable, the previous token remains valid.
     pub fn token(&self) -> AdminToken {
         let mut loaded = self.loaded.lock();
         let now = now();

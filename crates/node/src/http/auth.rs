@@ -1,4 +1,4 @@
-//! Finds out who signed a request. The signature comes in the headers, the node checks it, and the body must have the hash that was signed.
+//! Request authentication: verifies the user signature in the headers and checks the body against the signed hash.
 
 use actix_web::http::header::AUTHORIZATION;
 use actix_web::{HttpMessage, HttpRequest, web};
@@ -16,17 +16,17 @@ use super::body_limits;
 use super::error::Refusal;
 use crate::services::{Authenticated, Claim, Node, SignedHeader};
 
-/// The idempotency key of a request, or a fresh id if it has none.
+/// Returns the request's idempotency key, or a new ID if it has none.
 pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<RequestId, Refusal> {
     let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(node.fresh_id()) };
     let text = value.to_str().unwrap_or("(not text)");
     text.parse().map_err(|error| Refusal::new(ProblemCode::BadRequest, format!("{}: {error}", route::REQUEST_ID)))
 }
 
-/// The signature in the headers, not checked yet. None if no user has signed the request.
+/// Parses the signature headers without verifying them. Returns `None` for an unsigned request.
 ///
 /// # Errors
-/// The signature cannot be parsed, or the request has no id.
+/// Fails if the signature is malformed or the request has no ID.
 pub fn claim(request: &HttpRequest) -> Result<Option<Claim>, Refusal> {
     let refused = |detail: String| Refusal::new(ProblemCode::SignatureRefused, detail);
     let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
@@ -42,7 +42,7 @@ pub fn claim(request: &HttpRequest) -> Result<Option<Claim>, Refusal> {
     Ok(Some(Claim { authorization, id, method: request.method().to_string(), path }))
 }
 
-/// Like [`claim`], but refuses a request that no user has signed.
+/// Like [`claim`], but rejects unsigned requests.
 pub fn required_claim(request: &HttpRequest) -> Result<Claim, Refusal> {
     claim(request)?.ok_or_else(|| {
         let detail = format!(
@@ -54,12 +54,12 @@ pub fn required_claim(request: &HttpRequest) -> Result<Claim, Refusal> {
     })
 }
 
-/// Refuses a body that is not the one that was signed.
+/// Checks that the body matches the signed hash.
 pub fn check_body(claim: &Claim, body: &[u8]) -> Result<(), Refusal> {
     check_hash(claim, BodyHash::of(body))
 }
 
-/// Like [`check_body`], for a body that was hashed while it arrived.
+/// Like [`check_body`], for a body that was hashed while streaming.
 pub fn check_hash(claim: &Claim, body: BodyHash) -> Result<(), Refusal> {
     if claim.authorization.body == body {
         return Ok(());
@@ -67,7 +67,7 @@ pub fn check_hash(claim: &Claim, body: BodyHash) -> Result<(), Refusal> {
     Err(Refusal::new(ProblemCode::SignatureRefused, "the body is not the one that was signed"))
 }
 
-/// The signer of a command, and its JSON body. The ledger checks the time of the signature.
+/// Authenticates a command and parses its JSON body. The ledger checks the signature's timestamp.
 pub async fn signed_command<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
@@ -76,7 +76,7 @@ pub async fn signed_command<T: DeserializeOwned>(
     check_and_parse(node, request, body, required_claim(request)?).await
 }
 
-/// Like [`signed_command`], for a question. No log entry has a date to compare the signature with, so this node checks its time.
+/// Like [`signed_command`], for a query. A query creates no log entry, so this node checks the timestamp itself.
 pub async fn signed_question<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
@@ -87,7 +87,7 @@ pub async fn signed_question<T: DeserializeOwned>(
     check_and_parse(node, request, body, claim).await
 }
 
-/// The signer of a question without a body. This node checks the time of the signature.
+/// Authenticates a query without a body, including its timestamp.
 pub async fn signed_read(node: &web::Data<Node>, request: &HttpRequest) -> Result<Authenticated, Refusal> {
     let claim = required_claim(request)?;
     check_body(&claim, &[])?;
@@ -107,13 +107,13 @@ async fn check_and_parse<T: DeserializeOwned>(
     Ok((signer, json(&body.0)?))
 }
 
-/// Checks the signature, and returns who signed.
+/// Verifies the signature and returns the signer.
 pub async fn authenticated(
     node: &web::Data<Node>,
     request: &HttpRequest,
     claim: Claim,
 ) -> Result<Authenticated, Refusal> {
-    // If every call needs a signature or the token, `access::authorize` has checked the signature already.
+    // If the listener requires authentication on every route, `access::authorize` has already verified the signature.
     let known = request.extensions().get::<Authenticated>().copied();
     match known {
         Some(signer) => Ok(signer),
@@ -121,7 +121,8 @@ pub async fn authenticated(
     }
 }
 
-/// Refuses a signature that was not made about now. Needed where no log entry has a date to compare the signature with.
+/// Rejects a signature whose timestamp is too far from the current time. Used for requests that create no log entry to
+/// compare it with.
 pub fn check_time(node: &web::Data<Node>, claim: &Claim) -> Result<(), Refusal> {
     let (at, now) = (claim.authorization.at.0, node.rights.date().0);
     if at.abs_diff(now) <= SIGNED_WITHIN_MS {
@@ -131,14 +132,14 @@ pub fn check_time(node: &web::Data<Node>, claim: &Claim) -> Result<(), Refusal> 
     Err(Refusal::new(ProblemCode::SignatureRefused, why.to_string()))
 }
 
-/// Parses the body as JSON for this route.
+/// Parses a JSON request body.
 pub fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(body).map_err(|error| {
         Refusal::new(ProblemCode::BadRequest, format!("the body is not what this route takes: {error}"))
     })
 }
 
-/// Decodes the header of an image, and adds who signed the request.
+/// Decodes a base64 image header and pairs it with the request's signer.
 pub fn signed_header(signer: Authenticated, header: &str) -> Result<SignedHeader, Refusal> {
     let header = BASE64_STANDARD.decode(header).map_err(|error| {
         Refusal::new(ProblemCode::BadRequest, format!("the header of the image is not base64: {error}"))

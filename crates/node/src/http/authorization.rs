@@ -1,7 +1,7 @@
-//! Decides who may call which route, and checks the admin token.
+//! Per-route authorization and admin token checks.
 //!
-//! Authorization is middleware on each route, and on the fallback for unknown routes. It never compares path text, because a path can be
-//! spelled in many ways.
+//! Authorization is middleware on each route and on the fallback handler. It never matches on the path string, because
+//! a path has many equivalent encodings.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,56 +24,57 @@ use super::auth;
 use super::error::Refusal;
 use crate::services::Node;
 
-/// The credentials that the caller of a route must show.
+/// The credentials that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
-    /// Nothing, wherever the node listens.
+    /// No credentials, on any listener.
     Nothing,
-    /// Nothing on loopback; elsewhere the admin token.
+    /// No credentials on loopback, otherwise the admin token.
     TokenElsewhere,
-    /// The same, but the token for looking will do, too.
+    /// No credentials on loopback, otherwise the admin token or the read-only token.
     LookElsewhere,
-    /// Nothing on loopback; elsewhere a user's signature or the admin token.
+    /// No credentials on loopback, otherwise a user's signature or the admin token.
     SignatureElsewhere,
-    /// A user's signature, which the route itself checks.
+    /// A user's signature, verified by the handler.
     Signature,
     /// The admin token.
     Token,
 }
 
 impl Needs {
-    /// Whether a user's signature is enough, wherever the node listens.
+    /// Whether a user's signature is sufficient on any listener.
     pub const fn is_for_users(self) -> bool {
         matches!(self, Needs::Signature | Needs::SignatureElsewhere)
     }
 }
 
-/// Who verifies a user's signature.
+/// The component that verifies a user's signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verifier {
     /// The middleware verifies the signer and the timestamp.
     Middleware,
-    /// The middleware verifies the signer. The ledger verifies the timestamp, against the date of the log entry.
+    /// The middleware verifies the signer. The ledger checks the timestamp against that of the log entry.
     Ledger,
-    /// The handler verifies everything, because the signer is not a user yet.
+    /// The handler verifies everything, because the signer is not registered yet.
     Handler,
 }
 
-/// The settings that decide who may call which route.
+/// Access control settings of a listener.
 #[derive(Clone, Debug)]
 pub struct Access {
-    /// The cluster's name in its authority's certificate.
+    /// The cluster name from the CA certificate.
     pub cluster: String,
     pub token: Arc<TokenFile>,
-    /// The path of the token's file, for the text of refusals.
+    /// Path of the token file, as shown in error messages.
     pub token_file: String,
-    /// Whether all calls but the public ones need the token or a user's signature. Otherwise only administrative calls need the token.
+    /// Whether every non-public route requires a token or a user's signature. If false, only admin routes require the
+    /// token.
     pub every_call: bool,
-    /// Names that the `Host` header may have, besides addresses and `localhost`.
+    /// Allowed `Host` header values, in addition to IP addresses and `localhost`.
     pub hosts: Vec<String>,
-    /// The addresses of this machine at which the nodes also serve the home network.
+    /// The LAN addresses on which this machine's nodes also listen.
     pub home: Vec<IpAddr>,
-    /// Recognises the cluster's authority.
+    /// Fingerprint of the cluster's CA certificate.
     pub authority: Fingerprint,
 }
 
@@ -97,7 +98,7 @@ impl Access {
         token.is(shown) || needs == Needs::LookElsewhere && token.for_looking().is(shown)
     }
 
-    /// Refuses a request without the admin token.
+    /// Rejects a request that lacks a valid token.
     pub(super) fn check(&self, request: &HttpRequest, needs: Needs) -> Result<(), Refusal> {
         let file = &self.token_file;
         match shown_token(request) {
@@ -136,8 +137,8 @@ impl Access {
     }
 }
 
-/// The token in a request: a bearer token from a program, or the password that a browser has asked for. Also returns the code with which a
-/// wrong one is refused, because a browser asks again only after a 401.
+/// Extracts the bearer token or the Basic auth password. Also returns the error code for an invalid token, which
+/// depends on the scheme because browsers prompt again only after a 401.
 fn shown_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
     let (scheme, shown) = request.headers().get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
@@ -150,7 +151,7 @@ fn shown_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
     decoded.split_once(':').map(|(_, password)| (password.to_owned(), ProblemCode::Unauthorized))
 }
 
-/// Middleware of the administrative routes: refuses a request without the admin token.
+/// Middleware for admin routes: rejects requests without the admin token.
 async fn administrators_only(
     access: web::Data<Access>,
     request: ServiceRequest,
@@ -166,12 +167,12 @@ async fn administrators_only(
             }
             Ok(response.map_into_left_body())
         }
-        // Return a response, not an `Err`: `guard` passes errors on with `?`, and they would lack the headers that it adds.
+        // Return a response instead of `Err`: `guard` propagates errors with `?` and would not add its headers.
         Err(refusal) => Ok(request.error_response(refusal).map_into_right_body()),
     }
 }
 
-/// What an administrative request does, for the events.
+/// Describes an admin request for the event log.
 fn deed(request: &ServiceRequest) -> String {
     let path = request.match_info().as_str();
     let what = match path {
@@ -200,7 +201,8 @@ fn caller_of(request: &HttpRequest) -> String {
     request.peer_addr().map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())
 }
 
-/// Requires a token, or a user's signature if `needs` accepts one. A node that does not know the user first catches up with the leader.
+/// Requires a token, or a user's signature if `needs` accepts one. If the user is unknown, the node first catches up
+/// with the leader.
 async fn authorize(request: &ServiceRequest, needs: Needs, verifier: Verifier) -> Result<(), Refusal> {
     let access = request.app_data::<web::Data<Access>>();
     let access = access.ok_or_else(|| Refusal::new(ProblemCode::Internal, "the server has no access settings"))?;

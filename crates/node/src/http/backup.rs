@@ -1,4 +1,4 @@
-//! Backups: all that the cluster keeps, as one file.
+//! The backup endpoint, which streams the replicated state as a single file.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use super::openapi_errors::OfBackups;
 use crate::services::Node;
 use crate::services::backup::{self, Backup};
 
-/// `Retry-After` while another backup is under way, in milliseconds.
+/// `Retry-After` value while another backup is in progress, in milliseconds.
 const PAUSE_MS: u64 = 1000;
 
-/// Allows one backup at a time. Each keeps a CPU core busy, and the state from its beginning in memory.
+/// Allows one backup at a time, because each occupies a CPU core and holds a snapshot of the state in memory.
 pub struct Turn(Arc<Semaphore>);
 
 impl Default for Turn {
@@ -26,9 +26,10 @@ impl Default for Turn {
     }
 }
 
-/// A backup of the replicated state
+/// Download a backup of the replicated state
 ///
-/// The users, rights, view counts, keys and values as they are when it is asked for. `cloud-node restore` reads it.
+/// Contains the users, permissions, view counts, keys and values at the time of the request. Restore it with
+/// `cloud-node restore`.
 #[utoipa::path(get, path = route::BACKUP, operation_id = "backup", tag = "cluster", security(("admin_token" = [])),
     responses((status = 200, description = "A file that ends with a hash of all before it", body = [u8],
         content_type = "application/octet-stream"), OfBackups))]
@@ -42,7 +43,7 @@ pub async fn backup(
         return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(PAUSE_MS).into());
     };
     let pieces = backup::make(&node).await?;
-    // The stream holds the turn until its last piece is taken or the reader has gone.
+    // The stream holds the permit until the last chunk is sent or the client disconnects.
     let next = |(mut pieces, turn): (Backup, _)| async { Some((pieces.next().await?, (pieces, turn))) };
     let pieces = stream::unfold((pieces, turn), next);
     Ok(chunked_body::stream("application/octet-stream", pieces, &request))

@@ -1,4 +1,4 @@
-//! Pictures that the cluster keeps for their readers.
+//! Endpoints for blobs: the encrypted images that the cluster stores for their recipients.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -22,17 +22,18 @@ use super::error::Refusal;
 use super::openapi_errors::{OfKeptReads, OfKeptWrites};
 use crate::services::{Arriving, Node, Turn, refused};
 
-/// How long the sender of a file may send nothing. Slow lines take long for a photograph, so only the age of the connection limits the whole
-/// (`http.connection_s`).
+/// Idle timeout for uploads. A photo can take a long time on a slow network, so the total time is limited only by the
+/// connection age (`http.connection_s`).
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// How much of a file is read at once.
+/// Read size when streaming a blob.
 const PIECE: usize = 256 << 10;
 
-/// Have the cluster keep a picture
+/// Store an image in the cluster
 ///
-/// The body is a locked picture, locked once more under a key that the caller alone has, with its `Content-Length`. Its preview may follow. The answer comes when a majority
-/// of the nodes has it on disk. Unless an offer references it within an hour, it is quarantined and later deleted.
+/// The body is an encrypted image, encrypted a second time with a key that only the caller holds, optionally followed
+/// by its preview. `Content-Length` is required. The response is sent once a majority of the nodes have stored it on
+/// disk. Unless an offer references it within an hour, it is quarantined and later deleted.
 #[utoipa::path(put, path = route::KEPT, operation_id = "kept_put", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),
@@ -40,7 +41,7 @@ const PIECE: usize = 256 << 10;
 pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload) -> Result<HttpResponse, Refusal> {
     let claim = auth::required_claim(&request)?;
     auth::check_time(&node, &claim)?;
-    // The signature covers the hash of the body, so this is what the signer means to send.
+    // The signature covers the body hash, which is also the blob's content address.
     let hash = FileHash(claim.authorization.body.0);
     auth::authenticated(&node, &request, claim).await?;
     let bytes = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
@@ -52,7 +53,7 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
     Ok(HttpResponse::Ok().json(file))
 }
 
-/// Takes the body to `arriving`. Without that, the node has the file, and lets the body pass.
+/// Writes the body to `arriving`. `None` means that the node already has the blob, so the body is discarded.
 async fn receive(mut arriving: Option<Arriving>, mut body: web::Payload) -> Result<(), Refusal> {
     loop {
         let piece = timeout(SILENCE, body.next()).await.map_err(|_| {
@@ -79,16 +80,16 @@ async fn receive(mut arriving: Option<Arriving>, mut body: web::Payload) -> Resu
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct KeptQuery {
-    /// The number of an offer to the caller or by the caller, or of a link of the caller.
+    /// Number of an offer sent or received by the caller, or of one of the caller's share links.
     letter: u64,
-    /// The first byte that is wanted.
+    /// Byte offset to start from.
     #[serde(default)]
     from: u64,
 }
 
-/// Get the kept picture of an offer, or the list of a link
+/// Download the stored image of an offer, or the image list of a share link
 ///
-/// The picture is still locked twice: the key of the second lock stands in the offer, encrypted to its reader.
+/// The image is still encrypted twice. The offer contains the outer key, encrypted for its recipient.
 #[utoipa::path(get, path = route::KEPT, operation_id = "kept_get", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request"), KeptQuery),
     security(("signature" = [])),
@@ -111,7 +112,8 @@ pub async fn get(
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
 }
 
-/// Streams a file, until the node fails. It has just been checked, so it is in memory, and reading it does not hold up this thread.
+/// Streams a file, aborting if the node fails. The file was just verified, so it is in the page cache and reads do not
+/// block this thread.
 pub fn pieces(file: File, node: Arc<Node>, turn: Turn) -> impl Stream<Item = io::Result<Bytes>> {
     let failures = node.shared.failures();
     stream::try_unfold((file, turn), move |(mut file, turn)| {

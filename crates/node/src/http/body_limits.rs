@@ -1,8 +1,7 @@
-//! Limits for request bodies, except images, and for large answers of the ledger: their size, their time, and the memory that they take
-//! together.
+//! Size, time and memory limits for request bodies (except images) and large ledger responses.
 //!
-//! The HTTP library has two faults that we cannot fix here. While more than 128 KiB of input wait, it polls in a loop, which keeps a CPU
-//! core busy. And its own answers with the status 400, 408 or 431 have no body.
+//! actix-web has two problems that cannot be fixed here. It busy-polls, occupying a CPU core, while more than 128 KiB
+//! of input is pending. Its own 400, 408 and 431 responses have no body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,27 +21,27 @@ use tokio::time::timeout;
 use super::error::{self, Refusal};
 use crate::services::{Limits, Node};
 
-/// How much of a refused body is read, in bytes and in time. A body that is longer or slower ends its connection.
+/// Limits for draining the body of a rejected request. A longer or slower body closes the connection.
 pub const DRAIN_BYTES: usize = 64 << 10;
 const DRAIN_TIME: Duration = Duration::from_secs(1);
 
-/// Memory for all bodies that arrive at the same time, in bytes: 64 MiB. Large answers that leave have as much again.
+/// Memory budget for all in-flight request bodies: 64 MiB. Large responses have a separate budget of the same size.
 const ALL_BODIES_BYTES: u32 = 64 << 20;
 
-/// `Retry-After` while that memory is taken, in milliseconds.
+/// `Retry-After` value when a budget is exhausted, in milliseconds.
 const FULL_PAUSE_MS: u64 = 100;
 
-/// Limit of a small body, such as a command for the node or an announcement, in bytes. Small bodies do not count in that memory, so a node
-/// that is being flooded still takes commands.
+/// Maximum size of a small body, such as a node command or an announcement. Small bodies are exempt from the memory
+/// budget, so an overloaded node still accepts commands.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// Time that every body has. [`LEAST_RATE`] adds more for its size.
+/// Base timeout for reading a body. [`LEAST_RATE`] extends it in proportion to the body size.
 const START_TIME: Duration = Duration::from_secs(2);
 
-/// The least rate at which a body must arrive, in bytes per second. A slower body would keep its memory from others.
+/// Minimum upload rate in bytes per second, so that slow clients cannot hog the memory budget.
 const LEAST_RATE: usize = 64 << 10;
 
-/// The memory for bodies that arrive, and for large answers that leave.
+/// Memory budgets for request bodies and large responses.
 pub struct BodyMemory {
     arriving: Arc<Semaphore>,
     leaving: Arc<Semaphore>,
@@ -56,10 +55,10 @@ impl Default for BodyMemory {
 }
 
 impl BodyMemory {
-    /// Reserves memory for an answer, because its reader may be slow.
+    /// Reserves memory for a response, which a slow client may hold for a long time.
     ///
     /// # Errors
-    /// Overloaded.
+    /// Returns `Overloaded` if the budget is exhausted.
     pub fn leaving(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
         let bytes = bytes.clamp(1, ALL_BODIES_BYTES as usize) as u32;
         self.leaving.clone().try_acquire_many_owned(bytes).map_err(|_| {
@@ -71,7 +70,8 @@ impl BodyMemory {
     fn reserve(&self, request: &HttpRequest, limit: usize) -> Result<OwnedSemaphorePermit, Refusal> {
         let announced =
             request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        // A chunked body may have any length up to the limit. A body that announces more is refused later, because of its size.
+        // A chunked body can have any length up to the limit. A larger `Content-Length` is rejected later by the size
+        // check.
         let bytes = announced.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
         self.arriving.clone().try_acquire_many_owned(bytes).map_err(|_| {
             let detail = "too many large requests arrive at the same time: nothing was done, try again";
@@ -80,16 +80,16 @@ impl BodyMemory {
     }
 }
 
-/// A small body as JSON.
+/// Extractor for a small JSON body.
 pub struct Json<T>(pub T);
 
-/// A small body as raw bytes, because a signature covers exactly these.
+/// Extractor for a small raw body. Signatures cover the exact bytes.
 pub struct SmallBytes(pub bytes::Bytes);
 
-/// A JSON body that may carry values of the ledger.
+/// Extractor for a JSON body that may contain ledger values.
 pub struct LargeJson<T>(pub T);
 
-/// A body as raw bytes that may carry a value of the ledger.
+/// Extractor for a raw body that may contain a ledger value.
 pub struct LargeBytes(pub bytes::Bytes);
 
 impl<T: DeserializeOwned + 'static> FromRequest for Json<T> {
@@ -98,7 +98,7 @@ impl<T: DeserializeOwned + 'static> FromRequest for Json<T> {
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
         let upload_time = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
-        // Ignore the content type: `curl -d` calls everything a form.
+        // Ignore the content type, because `curl -d` always sends a form type.
         let body = JsonBody::new(request, payload, None, false).limit(SMALL_BYTES);
         let request = request.clone();
         async move {
@@ -148,12 +148,12 @@ impl FromRequest for LargeBytes {
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
         let body = arriving::<web::Bytes>(request, payload, Limits::request_bytes);
-        // Copy the body: it arrives in a buffer of 8 KiB or more, which would stay in memory for as long as the body lives.
+        // Copy the body, or it would pin its receive buffer of at least 8 KiB for its whole lifetime.
         async move { Ok(LargeBytes(bytes::Bytes::copy_from_slice(&body?.await?))) }.boxed_local()
     }
 }
 
-/// Reads the body of a refused request, so that the client gets the refusal and can use the connection again.
+/// Drains the body of a rejected request, so that the client receives the error and can reuse the connection.
 pub async fn drain(mut body: web::Payload) {
     let read = async {
         let mut length = 0;
@@ -163,12 +163,12 @@ pub async fn drain(mut body: web::Payload) {
             length += chunk.len();
         }
     };
-    // If some of the body is left, the library closes the connection. But if the body is chunked, the library reads on until the connection
-    // is too old (`server.rs`).
+    // If unread data remains, actix-web closes the connection. For a chunked body, it keeps reading until the
+    // connection's deadline (`server.rs`).
     let _ = timeout(DRAIN_TIME, read).await;
 }
 
-/// Reserves memory for a body, and reads it. The memory counts until the body has arrived.
+/// Reserves memory for a body and reads it. The reservation is released once the body is complete.
 fn arriving<T>(
     request: &HttpRequest,
     payload: &mut Payload,
@@ -203,7 +203,7 @@ where
     })
 }
 
-/// How long a body of this size may take to arrive: never longer than `upload_time`.
+/// Returns the read timeout for a body of this size, capped at `upload_time`.
 fn time_for(bytes: usize, upload_time: Duration) -> Duration {
     (START_TIME + Duration::from_secs_f64(bytes as f64 / LEAST_RATE as f64)).min(upload_time)
 }

@@ -1,4 +1,5 @@
-//! Many requests to the key-value store in one message. For small ones, a message costs more than all that is done for them.
+//! The bulk endpoint: many key-value requests in one HTTP request. For small operations, the HTTP overhead exceeds the
+//! cost of the operation.
 
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
@@ -18,20 +19,21 @@ use super::request_metrics::{Kind, Measured};
 use super::{chunked_body, kv};
 use crate::services::{Limits, Node, Question};
 
-/// The most that the values in one answer may have, in bytes: 2 MiB, more than the largest value.
+/// Maximum total size of the values in one response: 2 MiB, which exceeds the largest single value.
 const VALUES_BYTES: usize = 2 << 20;
 
-/// A request after a look at its form. The writes themselves are kept apart.
+/// A bulk item after validation. The writes themselves are collected separately.
 enum Checked {
     Read { key: String, stale: bool },
     Write(RequestId),
     Refused(Kind, Problem),
 }
 
-/// Several requests, each for itself
+/// Run several independent requests
 ///
-/// For programs with many at a time. They are done as if each had come alone, all at the same moment, so one may be refused while others are
-/// done. The answer comes when the slowest is done. Together, the writes may be as large as one request, and the values that are read 2 MiB.
+/// For clients with many concurrent requests. The requests run concurrently as if sent separately, so some may fail
+/// while others succeed. The response is sent when the slowest one completes. The writes together are subject to the
+/// size limit of a single request, and the values read are limited to 2 MiB in total.
 #[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = Bulk,
     responses((status = 200, description = "What came of each request", body = BulkAnswers), OfCommands))]
 pub async fn bulk(
@@ -94,12 +96,13 @@ pub async fn bulk(
     })
 }
 
-/// The refusal of the whole message, if nothing was answered and another attempt is worth while: a client then looks for another node.
+/// Returns an error for the whole bulk request if every item failed and a retry may help, so that the client fails over
+/// to another node.
 fn unanswered(answers: &[BulkAnswer]) -> Option<&Problem> {
     let mut told = None;
     for answer in answers {
         let BulkAnswer::Refused(problem) = answer else { return None };
-        // That a write may have been done outweighs the rest.
+        // An unknown write outcome takes precedence over other errors.
         if problem.code.is_worth_a_retry() && (told.is_none() || problem.code == ProblemCode::OutcomeUnknown) {
             told = Some(problem);
         }
@@ -113,7 +116,7 @@ fn write_of(id: RequestId, operations: Vec<BatchOperation>, limits: &Limits) -> 
     Ok(Write::kv(id, operations))
 }
 
-/// Reads a key from what this node has applied. `room` is how many bytes of values the answer may still take.
+/// Reads a key from the local applied state. `room` is the response's remaining budget for values, in bytes.
 async fn read(node: &Node, key: String, room: &mut usize) -> Result<BulkAnswer, Problem> {
     let found = node.ledger.read(Question::Key(key.into()), true).await?;
     let item = found.items.into_iter().next();

@@ -1,4 +1,4 @@
-//! Sends large answers in slices, and counts the memory that they take.
+//! Response bodies that are sent in chunks and charged to a memory budget.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -17,20 +17,20 @@ use serde::Serialize;
 use super::body_limits::BodyMemory;
 use super::error::Refusal;
 
-/// Answers up to this size do not count, because the connection has a buffer as large.
+/// Responses up to this size are not charged, because the connection's buffer is just as large.
 const SMALL_BYTES: usize = 16 << 10;
 
-/// Size of one slice. The server copies each slice into a buffer of the connection, which stays in memory if the reader stops reading.
+/// The server copies each chunk into the connection's buffer, which stays allocated if the client stops reading.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// Size of one slice of an image. Each slice wakes the reader once more, so images, which are large, have larger slices.
+/// Images use larger chunks, because they are large and every chunk wakes the receiver.
 const IMAGE_SLICE_BYTES: usize = 256 << 10;
 
-/// Memory that an answer takes while it leaves. Dropping it gives the memory back.
+/// The memory reservation of an in-flight response, released on drop.
 pub type Sending = Box<dyn Send>;
 
-/// The part of an answer that is still to be sent. The memory of a large answer counts until its last slice is taken or the reader has
-/// gone.
+/// The unsent part of a response. A large response holds its reservation until the last chunk is sent or the client
+/// disconnects.
 pub struct Outgoing {
     rest: Bytes,
     slice_bytes: usize,
@@ -38,30 +38,32 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
+    /// Creates a body, charging it to `memory` if it is large.
+    ///
     /// # Errors
-    /// Overloaded, if there is no memory left for large ones.
+    /// Returns `Overloaded` if the budget is exhausted.
     pub fn new(rest: Bytes, memory: &BodyMemory) -> Result<Outgoing, Refusal> {
         let permit = (rest.len() > SMALL_BYTES).then(|| memory.leaving(rest.len())).transpose()?;
         Ok(Outgoing { rest, slice_bytes: SLICE_BYTES, counted: permit.map(|permit| Box::new(permit) as Sending) })
     }
 
-    /// A finished image. The job desk counts its memory.
+    /// Creates the body for a job's output image, whose memory is tracked by the job queue.
     pub fn image(rest: Bytes, counted: Sending) -> Outgoing {
         Outgoing { rest, slice_bytes: IMAGE_SLICE_BYTES, counted: Some(counted) }
     }
 }
 
-/// An answer in JSON, however large.
+/// Builds a JSON response of any size.
 ///
 /// # Errors
-/// Overloaded, if there is no memory left for large ones.
+/// Returns `Overloaded` if the response is large and the memory budget is exhausted.
 pub fn json(answer: &impl Serialize, request: &HttpRequest) -> Result<HttpResponse, Refusal> {
     let bytes = serde_json::to_vec(answer).map_err(|error| Refusal::new(ProblemCode::Internal, error.to_string()))?;
     let memory = request.app_data::<web::Data<BodyMemory>>().expect("every server is given one");
     Ok(HttpResponse::Ok().content_type("application/json").body(Outgoing::new(bytes.into(), memory)?))
 }
 
-/// An answer of unknown length, which is made while it is sent.
+/// Builds a streaming response of unknown length.
 pub fn stream<E: Error + 'static>(
     form: &str,
     pieces: impl Stream<Item = Result<Bytes, E>> + 'static,
@@ -70,12 +72,12 @@ pub fn stream<E: Error + 'static>(
     let mut response = HttpResponse::Ok();
     response.content_type(form).insert_header((CACHE_CONTROL, "no-store"));
     if request.method() == Method::HEAD {
-        // Leave out the body here: the library would first wait for the end of the stream.
+        // Omit the body explicitly, or actix-web would wait for the stream to end.
         return response.body(NoBody::new());
     }
     let mut response = response.streaming(pieces);
     if request.version() < Version::HTTP_11 {
-        // HTTP/1.0 has no chunks: there the stream ends with the connection.
+        // HTTP/1.0 has no chunked encoding, so closing the connection ends the stream.
         response.head_mut().no_chunking(true);
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
@@ -94,7 +96,7 @@ impl MessageBody for Outgoing {
         Poll::Ready((length > 0).then(|| Ok(self.rest.split_to(length))))
     }
 
-    /// Sends a small answer in one piece with its headers.
+    /// Lets actix-web send a small response in one write, together with its headers.
     fn try_into_bytes(self) -> Result<Bytes, Self> {
         if self.counted.is_none() { Ok(self.rest) } else { Err(self) }
     }
@@ -104,7 +106,7 @@ impl MessageBody for Outgoing {
 mod tests {
     use super::*;
 
-    /// Slow readers hold a bounded amount of memory. When it is taken, further large answers are refused until a reader has gone.
+    /// Once the budget is exhausted, large responses are rejected until a client releases its reservation.
     #[test]
     fn the_memory_of_unread_large_answers_is_bounded() {
         let memory = BodyMemory::default();

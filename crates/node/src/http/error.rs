@@ -1,4 +1,4 @@
-//! Refusals as `application/problem+json`.
+//! API errors, rendered as `application/problem+json`.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use image_cloud_base::identity::SCHEME;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 
-/// A [`Problem`] as an answer of actix-web.
+/// Wraps a [`Problem`] as an actix-web error response.
 #[derive(Debug)]
 pub struct Refusal(pub Problem);
 
@@ -46,8 +46,7 @@ impl ResponseError for Refusal {
         }
         if self.0.code == ProblemCode::Unauthorized {
             response.insert_header((WWW_AUTHENTICATE, "Bearer"));
-            // This makes a browser ask for a name and a password. It then sends them with each later call, also for the streams of its
-            // pages.
+            // Makes browsers prompt for credentials, which they then send with every request, including event streams.
             response.append_header((WWW_AUTHENTICATE, "Basic realm=\"Image Cloud: the admin token is the password\""));
         }
         if self.0.code == ProblemCode::SignatureRefused {
@@ -57,8 +56,8 @@ impl ResponseError for Refusal {
     }
 }
 
-/// Redirects a request that only the leader can do: `Location` and the detail name its URL at the leader. `there` returns where the caller
-/// finds the leader. None if the refusal names no leader.
+/// Builds a redirect for a leader-only request, with the target URL in `Location` and in the error detail. `there` maps
+/// the leader's URL to one that the client can reach. Returns `None` if the error names no leader.
 pub fn redirection(
     Refusal(problem): &Refusal,
     request: &HttpRequest,
@@ -73,7 +72,7 @@ pub fn redirection(
     Some(response)
 }
 
-/// The refusal of a body that is not the JSON that the route takes.
+/// Error handler for invalid or oversized JSON bodies.
 pub fn bad_json(error: JsonPayloadError, _request: &HttpRequest) -> actix_web::Error {
     let code = match error {
         JsonPayloadError::OverflowKnownLength { .. } | JsonPayloadError::Overflow { .. } => ProblemCode::TooLarge,
@@ -86,7 +85,7 @@ pub fn bad_json(error: JsonPayloadError, _request: &HttpRequest) -> actix_web::E
     Refusal::new(code, format!("the body is not what this route takes: {reason}")).into()
 }
 
-/// The refusal of a query string that the route does not take.
+/// Error handler for invalid query strings.
 pub fn bad_query(error: QueryPayloadError, request: &HttpRequest) -> actix_web::Error {
     let reason = match &error {
         QueryPayloadError::Deserialize(reason) => reason.to_string(),
@@ -95,7 +94,7 @@ pub fn bad_query(error: QueryPayloadError, request: &HttpRequest) -> actix_web::
     Refusal::new(ProblemCode::BadRequest, format!("the query of {} is not right: {reason}", request.path())).into()
 }
 
-/// The refusal of a body that is too large for the route, or broke off.
+/// Returns the error for an oversized or interrupted body.
 pub fn bad_body(error: &PayloadError, limit: usize) -> Refusal {
     match error {
         PayloadError::Overflow => {
@@ -108,7 +107,7 @@ pub fn bad_body(error: &PayloadError, limit: usize) -> Refusal {
     }
 }
 
-/// The refusal of a body that did not arrive in time.
+/// Returns the error for an upload that timed out.
 pub fn too_slow(limit: Duration) -> Refusal {
     let detail = format!("the upload took longer than {} s (http.upload_s)", limit.as_secs_f64());
     Refusal::new(ProblemCode::TooSlow, detail)

@@ -1,26 +1,26 @@
-//! Keeps one connection with many requests from holding up the other connections on its thread.
+//! Prevents a pipelining connection from starving the other connections on its thread.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
 
 use tokio::task::yield_now;
 
-/// How many requests of one connection a thread serves in a row before the others have a turn. The library serves all requests that need
-/// not wait in one go. A connection may send thousands of small ones at once, and a newcomer would then wait for seconds.
+/// Number of consecutive requests from one connection after which the thread yields. actix-web serves all ready
+/// requests without yielding, so thousands of small pipelined requests would delay a new client by seconds.
 const IN_A_ROW: u32 = 8;
 
-/// The connection whose request came last on this thread, and how many of its requests came in a row.
+/// Tracks the last connection served on this thread and its number of consecutive requests.
 #[derive(Default)]
 pub struct Turns(Cell<(Option<SocketAddr>, u32)>);
 
 impl Turns {
-    /// Lets the thread's other work go first, if many requests of this connection were served in a row.
+    /// Yields to the thread's other tasks if `connection` has reached its limit of consecutive requests.
     pub async fn take(&self, connection: Option<SocketAddr>) {
         let (last, in_a_row) = self.0.get();
         let in_a_row = if connection == last { in_a_row + 1 } else { 1 };
         self.0.set((connection, in_a_row % IN_A_ROW));
         if in_a_row == IN_A_ROW {
-            // Yield twice: the library may poll a new request twice before it gives the thread back.
+            // Yield twice, because actix-web may poll a new request twice before returning to the runtime.
             yield_now().await;
             yield_now().await;
         }
@@ -35,7 +35,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether the thread is given back although the library polls twice.
+    /// Whether the future is still pending after the two polls that actix-web may perform.
     fn waits(turn: impl Future<Output = ()>) -> bool {
         let mut turn = pin!(turn);
         (0..2).all(|_| turn.as_mut().now_or_never().is_none())

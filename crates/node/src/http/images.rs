@@ -1,4 +1,4 @@
-//! Images in, finished PNGs out.
+//! Endpoints for image jobs: sealing and labeling.
 
 use std::collections::BTreeMap;
 
@@ -25,29 +25,29 @@ use super::openapi_errors::OfJobs;
 use crate::jobs::{JobOrder, Reservation};
 use crate::services::{Claim, Node};
 
-/// Longest file name that is kept inside a seal, in bytes.
+/// Maximum length of the file name stored in a sealed image, in bytes.
 const NAME_LIMIT: usize = 255;
-/// Most users that a label names.
+/// Maximum number of users in a label.
 const USER_LIMIT: usize = 1024;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct SealQuery {
-    /// How the result is written.
+    /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
     form: SealForm,
-    /// The file's name, which is locked with it.
+    /// File name, which is encrypted with the image.
     #[serde(default)]
     #[param(max_length = 255)]
     name: String,
-    /// Who may open it how often, besides the owner, as in `bob=3,carol=1`: names or ids. The owner is whoever signs the request;
-    /// without a signature the image has none, and only the cluster's key opens it.
+    /// Recipients and their view quotas, by name or ID, e.g. `bob=3,carol=1`. The user who signs the request is the
+    /// owner. An unsigned request creates an image without an owner, which only the cluster key can decrypt.
     to: Option<String>,
-    /// When these rights end, in milliseconds since 1970.
+    /// Expiry time of these permissions, in Unix milliseconds.
     expires: Option<u64>,
-    /// Whether views of a lease may be given back.
+    /// Whether unused views of a lease can be returned.
     #[serde(default)]
     leases_returnable: bool,
 }
@@ -56,20 +56,21 @@ pub struct SealQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LabelQuery {
-    /// Who may look: 1 to 1,024 names with commas between them.
+    /// Recipients: 1 to 1,024 comma-separated names.
     to: String,
-    /// How often.
+    /// Number of views allowed.
     quota: u64,
-    /// How the result is written.
+    /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
     form: SealForm,
 }
 
-/// Lock an image
+/// Encrypt an image
 ///
-/// The body is the image file, with its `Content-Length`: a PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP or JPEG XL, or the raw file of most
-/// cameras. The answer shows *Access Denied* and hides it.
+/// The body is the image file: PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL or most camera raw formats.
+/// `Content-Length` is required. The response is a PNG that displays *Access Denied* and contains the encrypted
+/// original.
 #[utoipa::path(post, path = route::SEAL, operation_id = "images_seal", tag = "images",
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt: one job"),
@@ -106,7 +107,7 @@ pub async fn seal(
     perform(&node, &request, Task::Seal { form, name, terms }, claim.as_ref(), body).await
 }
 
-/// The owner, and how often each other user may open the image.
+/// Authenticates the owner and resolves the recipients' view quotas.
 async fn terms(
     node: &web::Data<Node>,
     request: &HttpRequest,
@@ -123,7 +124,8 @@ async fn terms(
 
 /// Label an image
 ///
-/// The body is the image file (PNG, JPEG or WebP), with its `Content-Length`; the answer is the same picture as PNG, with names and quota in its lowest bits.
+/// The body is the image file: PNG, JPEG or WebP. `Content-Length` is required. The response is the same image as a
+/// PNG, with the names and quota embedded in its least significant bits.
 #[utoipa::path(post, path = route::LABEL, operation_id = "images_label", tag = "images",
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt: one job"),
@@ -164,7 +166,7 @@ async fn perform(
     let reservation = match node.reserve(JobOrder { id, work, bytes }).await {
         Ok(reservation) => reservation,
         Err(problem) => {
-            // Drain only a small body: the sender of a large one is told at once.
+            // Drain only small bodies. A large upload is rejected immediately.
             if bytes <= body_limits::DRAIN_BYTES as u64 {
                 body_limits::drain(body).await;
             }
@@ -200,7 +202,7 @@ fn answer(node: &web::Data<Node>, done: Done, repeated: bool) -> HttpResponse {
 }
 
 fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, Refusal> {
-    // A body of unknown length would need memory that cannot be reserved before it is read.
+    // Memory is reserved before the body is read, so its length must be known.
     if request.headers().contains_key(TRANSFER_ENCODING) {
         return Err(Refusal::new(ProblemCode::BadRequest, "send the image with its Content-Length, not in chunks"));
     }
@@ -218,7 +220,7 @@ fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, 
     Ok(length)
 }
 
-/// Reads the body into one buffer of the announced size.
+/// Reads the body into a single preallocated buffer.
 async fn read_body(
     node: &web::Data<Node>,
     body: web::Payload,
@@ -230,7 +232,7 @@ async fn read_body(
     Ok(image.freeze())
 }
 
-/// Reads the body for its CRC-32 alone.
+/// Computes the CRC-32 of the body without buffering it.
 async fn checksum_of_body(
     node: &web::Data<Node>,
     body: web::Payload,
@@ -242,8 +244,8 @@ async fn checksum_of_body(
     Ok(hasher.finalize())
 }
 
-/// Passes the body to `take`, chunk by chunk. It must arrive within the upload time, and not be longer than announced. If the request is
-/// signed, the body must have the hash that was signed.
+/// Passes each chunk of the body to `take`. Enforces the upload timeout, the declared length and, for a signed request,
+/// the signed hash.
 async fn for_each_chunk(
     node: &web::Data<Node>,
     mut body: web::Payload,
@@ -258,7 +260,7 @@ async fn for_each_chunk(
             let chunk = chunk
                 .map_err(|error| Refusal::new(ProblemCode::BadRequest, format!("the upload broke off: {error}")))?;
             length += chunk.len() as u64;
-            // With an `Upgrade` header the server passes on whatever comes, even more than the length that was reserved.
+            // With an `Upgrade` header, actix-web delivers all incoming bytes, even beyond the reserved length.
             if length > bytes {
                 let detail = format!("the upload is longer than its Content-Length of {bytes} bytes");
                 return Err(Refusal::new(ProblemCode::BadRequest, detail));

@@ -1,4 +1,4 @@
-//! Letters between users: requests for views, offers of pictures, and where their writers can be reached.
+//! Inbox endpoints: view requests, image offers and user presence.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::RequestId;
@@ -18,15 +18,15 @@ use crate::services::Node;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LettersQuery {
-    /// Letters behind this number.
+    /// Return only items after this number.
     after: Option<u64>,
-    /// How many at most, up to 200.
+    /// Maximum number of items, up to 200.
     limit: Option<usize>,
 }
 
-/// The letters that one has written, and those that came
+/// List the caller's sent and received offers and requests
 ///
-/// Open or answered, for 30 days.
+/// Includes pending and resolved items, which are retained for 30 days.
 #[utoipa::path(get, path = route::LETTERS, operation_id = "letters_list", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request"), LettersQuery),
     security(("signature" = [])),
@@ -41,10 +41,10 @@ pub async fn list(
     json(&node.rights.letters(signer, after, limit).await?, &request)
 }
 
-/// Write a letter, or answer one
+/// Send or respond to an offer or request
 ///
-/// Ask the owner of a locked picture for views, offer a picture of one's own, approve, refuse, withdraw. The same letter once more keeps its
-/// number while it waits; one that asks for another number of views takes its place.
+/// Request views from the owner of an encrypted image, offer one of your own images, or approve, reject or withdraw an
+/// item. Resending a pending item keeps its number. A request for a different number of views replaces the pending one.
 #[utoipa::path(post, path = route::LETTERS, operation_id = "letters_write", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = LetterRequest, security(("signature" = [])),

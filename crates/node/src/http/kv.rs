@@ -1,4 +1,4 @@
-//! The key-value store: reads and writes of the ledger by curl and by `client`.
+//! HTTP endpoints of the key-value store.
 
 use actix_web::http::StatusCode;
 use actix_web::http::header::{IF_MATCH, IF_NONE_MATCH};
@@ -21,18 +21,18 @@ use super::error::Refusal;
 use super::openapi_errors::{OfHashes, OfReads, OfWrites};
 use crate::services::{Found, Limits, Node, Question};
 
-/// Keys in one list, unless the query has a `limit`.
+/// Default number of keys per page.
 const LIST_DEFAULT: usize = 100;
-/// The highest `limit` of a list.
+/// Maximum value of the `limit` parameter.
 const LIST_LIMIT: usize = 1000;
-/// The most that the keys and values of one list may have, in bytes. A larger item gets a list of its own.
+/// Maximum total size of the keys and values in a page. A larger item is returned on a page of its own.
 const PAGE_BYTES: usize = 1 << 20;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReadQuery {
-    /// Answer from this node's own state, which may lag behind.
+    /// Read from this node's local state, which may be stale.
     #[serde(default)]
     stale: bool,
 }
@@ -41,15 +41,15 @@ pub struct ReadQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ListQuery {
-    /// How the keys begin; all keys without it.
+    /// Key prefix. Default: all keys.
     #[serde(default)]
     prefix: String,
-    /// Keys behind this one.
+    /// Return only keys that sort after this key.
     after: Option<String>,
-    /// How many keys at most; 100 without it.
+    /// Maximum number of keys. Default: 100.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<usize>,
-    /// Answer from this node's own state, which may lag behind.
+    /// Read from this node's local state, which may be stale.
     #[serde(default)]
     stale: bool,
 }
@@ -58,11 +58,11 @@ pub struct ListQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct PutQuery {
-    /// Time after which the key is gone, in milliseconds.
+    /// Time to live, in milliseconds.
     expires_in_ms: Option<u64>,
-    /// Only if the key is there (true), or not (false).
+    /// Write only if the key exists (true) or does not exist (false).
     if_present: Option<bool>,
-    /// Only if the key was last changed in this revision.
+    /// Write only if the key was last modified in this revision.
     if_mod_revision: Option<u64>,
 }
 
@@ -70,15 +70,16 @@ pub struct PutQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AddQuery {
-    /// What is added; negative to subtract.
+    /// Amount to add. Use a negative number to subtract.
     add: i64,
-    /// The least sum; below it nothing is changed.
+    /// Minimum result. If the sum would be lower, the value is not changed.
     floor: Option<i64>,
 }
 
-/// The value of a key
+/// Get the value of a key
 ///
-/// Linearizable unless `stale` is asked for. A key may have slashes; other characters that a path cannot have come with percent signs.
+/// The read is linearizable unless `stale` is set. Keys may contain slashes. Other characters that are not valid in a
+/// path must be percent-encoded.
 #[utoipa::path(get, path = route::KEY, operation_id = "kv_get", tag = "kv",
     params(("key" = String, Path, description = "The key, UTF-8")),
     responses(
@@ -120,9 +121,9 @@ pub async fn get(
         .body(Outgoing::new(item.value, &memory)?))
 }
 
-/// Keys and values in order
+/// List keys and values in key order
 ///
-/// A page ends after 1 MiB of them, whatever `limit` says.
+/// A page holds at most 1 MiB of keys and values, regardless of `limit`.
 #[utoipa::path(get, path = route::KV, operation_id = "kv_list", tag = "kv",
     responses((status = 200, description = "A page; `more` says whether there are others behind it", body = Listed), OfReads))]
 pub async fn list(
@@ -145,7 +146,7 @@ pub async fn list(
     chunked_body::json(&Listed { commit, revision, items, more }, &request)
 }
 
-/// How many of the items go into one page: at least one, and no more than [`PAGE_BYTES`].
+/// Returns the number of items that fit in [`PAGE_BYTES`], but at least one.
 fn page_length(items: &[KeyValue]) -> usize {
     let mut bytes = 0;
     let fits = |item: &&KeyValue| {
@@ -157,7 +158,7 @@ fn page_length(items: &[KeyValue]) -> usize {
 
 /// Set a key
 ///
-/// The body is the value. Done once for one `idempotency-key`, also if it is sent again to another leader.
+/// The body is the value. The write is applied once per `idempotency-key`, even if it is retried on another leader.
 #[utoipa::path(put, path = route::KEY, operation_id = "kv_put", tag = "kv",
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
@@ -189,7 +190,7 @@ pub async fn put(
     write(&node, &request, operations, header_conditions).await
 }
 
-/// Remove a key
+/// Delete a key
 #[utoipa::path(delete, path = route::KEY, operation_id = "kv_delete", tag = "kv",
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
@@ -209,9 +210,9 @@ pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
     write(&node, &request, operations, header_conditions).await
 }
 
-/// Add to a number
+/// Add to a numeric value
 ///
-/// Numbers are decimal digits; a key that is not there counts as 0.
+/// Values are decimal integers. A missing key is treated as 0.
 #[utoipa::path(post, path = route::KEY, operation_id = "kv_add", tag = "kv",
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
@@ -236,7 +237,7 @@ pub async fn add(
     write(&node, &request, operations, header_conditions).await
 }
 
-/// Several operations, all together or not at all
+/// Apply several operations atomically
 #[utoipa::path(post, path = route::KV, operation_id = "kv_batch", tag = "kv",
     params(("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt")),
     request_body = Batch,
@@ -249,7 +250,7 @@ pub async fn batch(
     write(&node, &request, operations_of(batch.0.operations)?, 0).await
 }
 
-/// The operations of a batch, as they go into the log.
+/// Converts the operations of a batch to their log representation.
 pub(super) fn operations_of(operations: Vec<BatchOperation>) -> Result<Vec<KvOperation>, Refusal> {
     if operations.is_empty() || operations.len() > OPERATIONS_LIMIT {
         let detail = format!("{} operations in one request, 1 to {OPERATIONS_LIMIT} are allowed", operations.len());
@@ -259,9 +260,9 @@ pub(super) fn operations_of(operations: Vec<BatchOperation>) -> Result<Vec<KvOpe
     operations.map_err(|detail| Refusal::new(ProblemCode::BadRequest, detail))
 }
 
-/// Hash of everything that the node has applied
+/// Get the hash of the node's applied state
 ///
-/// Equal on all nodes that have applied the same number of entries.
+/// The hash is identical on all nodes that have applied the same number of entries.
 #[utoipa::path(get, path = route::HASH, operation_id = "cluster_hash", tag = "cluster",
     responses((status = 200, description = "How much, and its BLAKE3-256", body = StateHash), OfHashes))]
 pub async fn hash(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
@@ -270,8 +271,8 @@ pub async fn hash(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
     Ok(HttpResponse::Ok().json(StateHash { commit, hash }))
 }
 
-/// The conditions in the headers (RFC 9110): `If-None-Match: *` requires that the key is absent, and `If-Match: *` that it is present. Any
-/// other condition is refused, because values have no entity tags.
+/// Parses RFC 9110 preconditions: `If-None-Match: *` requires the key to be absent, and `If-Match: *` requires it to
+/// exist. Other values are rejected, because keys have no entity tags.
 fn conditions_in_headers(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOperation>, Refusal> {
     let mut operations = Vec::new();
     for (name, expect) in [(IF_NONE_MATCH, Expectation::Absent), (IF_MATCH, Expectation::Present)] {
@@ -288,7 +289,8 @@ fn conditions_in_headers(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOpe
     Ok(operations)
 }
 
-/// Writes the operations. The first `header_conditions` of them are conditions from the headers: if one of these fails, the status is 412.
+/// Commits the operations. The first `header_conditions` of them are header preconditions, whose failure yields status
+/// 412.
 async fn write(
     node: &web::Data<Node>,
     request: &HttpRequest,
@@ -307,10 +309,7 @@ async fn write(
     })
 }
 
-/// What the caller of a write is told.
-///
-/// # Errors
-/// Why nothing was done.
+/// Converts a command result to the client's response, or to the error that rejected the write.
 pub(super) fn written(answer: &Answer, id: RequestId) -> Result<Written, Problem> {
     let Answer { commit, revision, .. } = *answer;
     match answer.kv() {
@@ -319,7 +318,7 @@ pub(super) fn written(answer: &Answer, id: RequestId) -> Result<Written, Problem
     }
 }
 
-/// Refuses operations that must not get into the log.
+/// Validates operations before they are proposed to the log.
 pub(super) fn check(operations: &[KvOperation], limits: &Limits) -> Result<(), Refusal> {
     for operation in operations {
         check_key(operation.key(), limits)?;
@@ -336,7 +335,7 @@ pub(super) fn check(operations: &[KvOperation], limits: &Limits) -> Result<(), R
     check_size(operations.iter().map(KvOperation::size_bytes).sum(), limits)
 }
 
-/// Refuses a request that would not fit one log entry.
+/// Rejects a request that does not fit in one log entry.
 pub(super) fn check_size(bytes: usize, limits: &Limits) -> Result<(), Refusal> {
     let most = limits.request_bytes();
     if bytes > most { Err(too_large("the request", bytes, most, "")) } else { Ok(()) }
@@ -359,7 +358,7 @@ fn too_large(what: &str, have: usize, limit: usize, which: &str) -> Refusal {
     refusal
 }
 
-/// The key in the path after the route, with its percent-encoding decoded.
+/// Extracts, percent-decodes and validates the key in the request path.
 fn key_of(request: &HttpRequest, limits: &Limits) -> Result<Bytes, Refusal> {
     let path = request.uri().path();
     let key = route::key_of(path).map_err(|_| {

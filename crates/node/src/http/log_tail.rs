@@ -1,4 +1,4 @@
-//! The end of the node's log, for people.
+//! Endpoint that shows the tail of the Raft log in human-readable form.
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
@@ -11,24 +11,25 @@ use super::error::Refusal;
 use super::openapi_errors::OfQueries;
 use crate::services::Node;
 
-/// Entries in one answer, if the query names no other number.
+/// Number of entries returned if the query has no `last` parameter.
 const ENTRIES_DEFAULT: usize = 20;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LogQuery {
-    /// How many entries at most; 20 without it.
+    /// Maximum number of entries. Default: 20.
     #[param(minimum = 1, maximum = 1000)]
     last: Option<usize>,
-    /// Also entries that only let the ledger's time go on.
+    /// Include entries that only advance the ledger's clock.
     #[serde(default)]
     all: bool,
 }
 
-/// What the last entries of this node's log do
+/// Describe the last entries of this node's log
 ///
-/// They may be of no majority yet: `commit` says how many are committed. Which people and pictures an entry is about stays hidden.
+/// Some entries may be uncommitted: `commit` is the number of committed entries. The users and images that an entry
+/// refers to are not shown.
 #[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster",
     responses((status = 200, description = "The last entries, the oldest first", body = LogEnd), OfQueries))]
 pub async fn log(node: web::Data<Node>, query: web::Query<LogQuery>) -> Result<HttpResponse, Refusal> {

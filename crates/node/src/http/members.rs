@@ -1,4 +1,4 @@
-//! The members of the cluster. A change of them needs the admin token.
+//! Cluster membership endpoints. Changes require the admin token.
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::membership::{ChangeRequest, Changed, Members, route};
@@ -8,7 +8,7 @@ use super::error::Refusal;
 use super::openapi_errors::{Always, OfChanges};
 use crate::services::Node;
 
-/// Who belongs to the cluster, as this node knows it
+/// List the cluster members known to this node
 #[utoipa::path(get, path = route::MEMBERS, operation_id = "members", tag = "cluster",
     responses((status = 200, description = "The members", body = Members), Always))]
 pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
@@ -17,7 +17,7 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
 
 /// Add, replace or remove a member
 ///
-/// It is answered when it is done: a new member has caught up by then.
+/// The response is sent once the change is complete and any new member has caught up.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
     responses((status = 200, description = "It is done", body = Changed), OfChanges))]
 pub async fn change(node: web::Data<Node>, change: Json<ChangeRequest>) -> Result<HttpResponse, Refusal> {

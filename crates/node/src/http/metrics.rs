@@ -1,4 +1,4 @@
-//! A node's metrics for Prometheus. They never name users, pictures or keys.
+//! The Prometheus endpoint. Metrics never identify users, images or keys.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::openapi_errors::Always;
 use super::request_metrics::Measured;
 use crate::services::Node;
 
-/// The node's figures, for Prometheus
+/// Get the node's Prometheus metrics
 #[utoipa::path(get, path = route::METRICS, operation_id = "metrics", tag = "health",
     responses((status = 200, description = "In Prometheus' text form", body = String, content_type = TEXT_FORMAT), Always))]
 pub async fn metrics(node: web::Data<Node>, measured: web::Data<Measured>) -> Result<HttpResponse, Refusal> {

@@ -1,5 +1,7 @@
-//! The middleware that every request passes before routing. In order: fair scheduling, the silence of a Failed node, the `Host` and
-//! `Origin` checks, the `x-leader` header, and the connection age limit. Authorization (`access.rs`) and load shedding run after routing.
+//! Middleware that runs on every request before routing.
+//!
+//! In order: fair scheduling, simulated failure, `Host` and `Origin` checks, the `x-leader` header, and the connection
+//! age limit. Authorization (`authorization.rs`) and load shedding run after routing.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,7 +23,7 @@ use super::request_metrics::{Kind, Measured};
 use super::{addresses, body_limits, server};
 use crate::services::Node;
 
-/// All steps are in one middleware, because each middleware of the library costs every request a microsecond or two.
+/// Runs all pre-routing steps in one middleware, because each actix-web middleware adds 1 to 2 µs per request.
 pub async fn guard(
     node: web::Data<Node>,
     access: web::Data<Access>,
@@ -42,14 +44,16 @@ pub async fn guard(
     }
     server::close_if_old(&mut response);
     if node.shared.view().state == NodeState::Stopping {
-        // The next request finds the port closed, so it must not come on this connection.
+        // The port is about to close, so the client must not reuse this connection.
         server::close(&mut response);
     }
     Ok(response)
 }
 
-/// A Failed node answers nobody. A request that arrives waits until the failure is over, and is then refused as dropped. So is a request
-/// that was under way when the failure began. By then its caller has long asked another node.
+/// Serves the request unless the node is in a simulated failure.
+///
+/// Requests that arrive during a failure, or are in flight when it starts, are held until it ends and then rejected as
+/// dropped. By then, the client has failed over to another node.
 async fn answer_unless_failed<B: MessageBody + 'static>(
     node: &web::Data<Node>,
     access: &web::Data<Access>,
@@ -59,13 +63,13 @@ async fn answer_unless_failed<B: MessageBody + 'static>(
     let dropped = || Refusal::new(ProblemCode::Dropped, "the node failed meanwhile: send the request again");
     if let Some(over) = node.shared.until_failure_ends() {
         over.await;
-        // Serve a watch even so: after a refusal, a browser's `EventSource` never connects again.
+        // Still serve watches: a browser's `EventSource` never reconnects after an error response.
         if request.match_info().as_str() != kv::route::WATCH {
             return Ok(request.error_response(dropped()).map_into_right_body());
         }
     }
     let failures_before = node.shared.failures();
-    // The command to fail is the only request that is answered although the node has failed.
+    // Only the request that triggers the failure still gets its response.
     let commands_failure = request.match_info().as_str() == route::FAIL;
     let own = request.app_config().local_addr();
     let response = match only_known_hosts(own, |name| node.is_named(name), access, request.request()) {
@@ -86,8 +90,8 @@ async fn answer_unless_failed<B: MessageBody + 'static>(
     }
 }
 
-/// Refuses a request that is meant for another cluster, and one with a foreign `Host` (DNS rebinding: a foreign name that points to this
-/// node). Also refuses a change with a foreign `Origin` (a page of another site).
+/// Rejects requests addressed to another cluster, requests with an unknown `Host` (DNS rebinding), and cross-origin
+/// requests with an unsafe method (CSRF).
 pub(super) fn only_known_hosts(
     own: SocketAddr,
     is_named: impl Fn(&str) -> bool,
@@ -102,7 +106,7 @@ pub(super) fn only_known_hosts(
         return Err(Refusal::new(ProblemCode::WrongCluster, detail));
     }
     let host = header(HOST).unwrap_or_default();
-    // An HTTP/1.0 request may have no `Host`. DNS rebinding works only through browsers, which always send one.
+    // HTTP/1.0 requests may omit `Host`. DNS rebinding requires a browser, which always sends it.
     let is_named = |name: &str| is_named(name) || access.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
     if request.headers().contains_key(HOST) && !is_own_host(host, own.ip(), is_named) {
         let detail = format!(
@@ -121,8 +125,10 @@ pub(super) fn only_known_hosts(
     Ok(())
 }
 
-/// Backpressure: refuses writes to the store while too many wait. This comes before any other work on them, because the time for a refusal
-/// is lost for the writes that are answered. Many requests in one message may have reads among them, so only their writes are refused, later.
+/// Backpressure: rejects key-value writes while too many are queued.
+///
+/// Runs before any other processing, because time spent on rejected writes reduces throughput. Bulk requests may
+/// include reads, so their writes are rejected individually at a later stage.
 pub async fn shed_writes(
     node: web::Data<Node>,
     mut request: ServiceRequest,
@@ -133,8 +139,8 @@ pub async fn shed_writes(
     Ok(request.error_response(Refusal::from(problem)))
 }
 
-/// Whether a `Host` header names this node, with any port: by its own address, as loopback, or by a name that it is known by. A node that
-/// listens on all addresses accepts any IP address, because only a name can be pointed elsewhere.
+/// Whether a `Host` header, ignoring its port, is this node's IP address, loopback or a known name. A node bound to the
+/// wildcard address accepts any IP address, because only names can be rebound.
 fn is_own_host(host: &str, own: IpAddr, is_named: impl Fn(&str) -> bool) -> bool {
     let name = without_port(host);
     let is_own = match name.parse::<IpAddr>() {
@@ -144,7 +150,7 @@ fn is_own_host(host: &str, own: IpAddr, is_named: impl Fn(&str) -> bool) -> bool
     is_own || is_named(name)
 }
 
-/// The host without its port, and an IPv6 address without its brackets.
+/// Strips the port, and the brackets of an IPv6 address.
 fn without_port(host: &str) -> &str {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -171,7 +177,7 @@ mod tests {
         assert!(
             is_own_host("10.0.0.7:8001", everywhere, nameless) && !is_own_host("evil.example", everywhere, nameless)
         );
-        // The names of a proxy in front of the node.
+        // Host names of a reverse proxy.
         let is_named = |name: &str| ["cloud.example", "203.0.113.9"].contains(&name);
         for host in ["cloud.example:8001", "203.0.113.9", "203.0.113.9:443"] {
             assert!(is_own_host(host, own, is_named), "{host}");

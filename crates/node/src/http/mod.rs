@@ -1,6 +1,6 @@
 //! The node's HTTP API.
 //!
-//! A handler reads the request, calls the service of the [`Node`] that does it, and writes the answer.
+//! Each handler parses the request, calls the corresponding [`Node`] service and encodes the response.
 
 mod addresses;
 mod admin_token;
@@ -56,7 +56,7 @@ use image_cloud_base::scheduling;
 
 use crate::services::Node;
 
-/// A bound listener, and the settings for those who call there.
+/// A bound socket and its server settings.
 pub struct Door {
     pub listener: TcpListener,
     pub settings: ServerSettings,
@@ -66,18 +66,15 @@ pub struct Door {
 #[derive(Clone, Debug)]
 pub struct ServerSettings {
     pub access: Access,
-    /// The server's TLS settings. `None` serves HTTP without encryption.
+    /// TLS configuration. `None` serves plain HTTP.
     pub tls: Option<rustls::ServerConfig>,
-    /// Most connections at a time. Further ones wait in the listener's backlog.
+    /// Maximum number of concurrent connections. Further connections wait in the accept queue.
     pub connections: u32,
-    /// Age from which a connection is closed with its next answer.
+    /// Maximum connection age. An older connection is closed after its next response.
     pub connection_time: Duration,
 }
 
-/// Serves HTTP at each door until its returned server is stopped. Call it inside an actor system.
-///
-/// # Errors
-/// The system refused a listener.
+/// Starts one HTTP server per listener. Each runs until it is stopped. Must be called inside an actor system.
 pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<Server>> {
     let shared = web::Data::from(node);
     let places = web::Data::new(watch::Places::default());
@@ -96,7 +93,7 @@ pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Resu
         let (backups, joints, json) = (backups.clone(), joints.clone(), json.clone());
         let measured = measured.clone();
         let app = move || {
-            // This runs once on each thread of the server.
+            // Runs once per server thread.
             scheduling::bulk();
             App::new()
                 .app_data(web::Data::new(fairness::Turns::default()))

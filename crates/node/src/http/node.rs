@@ -1,4 +1,4 @@
-//! The node's own affairs: announcements, status, events, simulated faults, the commands to fail, shut down and restart, and health.
+//! Node endpoints: job announcements, status, events, fault injection, shutdown, restart and health checks.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ use crate::state::Shared;
 
 /// Announce image jobs
 ///
-/// Each node answers with its load; the coordinator also with the node that shall do the job. At most 256 in one announcement.
+/// Every node responds with its load. The coordinator also names the node assigned to each job. An announcement can
+/// contain up to 256 jobs.
 #[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
     request_body = Announcement,
     responses((status = 200, description = "An answer for each, in the same order", body = [EncryptionResponse]), OfCommands))]
@@ -47,7 +48,7 @@ pub async fn announcements(
     Ok(HttpResponse::Ok().json(node.announce(announcement).await?))
 }
 
-/// The node by its own word
+/// Get the node's status
 #[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
     responses((status = 200, description = "State, load, log, peers", body = NodeStatus), Always))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, Refusal> {
@@ -64,12 +65,12 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct EventsQuery {
-    /// Events from this number on.
+    /// Return events starting at this sequence number.
     #[serde(default)]
     pub since: u64,
 }
 
-/// What happened at the node
+/// List the node's recent events
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
     responses((status = 200, description = "Its last events, at most 1,024, the oldest first", body = [Event]), OfQueries))]
 pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<EventsQuery>) -> HttpResponse {
@@ -84,8 +85,9 @@ pub fn events_response(shared: &Shared, request: &HttpRequest, query: &EventsQue
     HttpResponse::Ok().json(events)
 }
 
-/// Whether the request has the headers of client 0.1.0, which discards the whole list if one event has an unknown kind. Client 0.2.0
-/// names its cluster whenever it has the CA certificate, and later clients and other HTTP tools send a `User-Agent`.
+/// Whether the request has the headers of client 0.1.0, which discards the entire list if one event has an unknown
+/// kind. Client 0.2.0 sends the cluster header whenever it has the CA certificate, and later clients and other HTTP
+/// tools send a `User-Agent`.
 fn is_client_0_1(request: &HttpRequest) -> bool {
     let headers = request.headers();
     !headers.contains_key(USER_AGENT)
@@ -109,16 +111,16 @@ fn is_known_to_client_0_1(kind: &EventKind) -> bool {
     )
 }
 
-/// The elections that stand in the log
+/// List the elections recorded in the log
 #[utoipa::path(get, path = route::ELECTIONS, operation_id = "cluster_elections", tag = "cluster",
     responses((status = 200, description = "At most 64, the oldest first", body = [ElectionResult]), Always))]
 pub async fn elections(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Ok().json(node.ledger.raft.elections())
 }
 
-/// Make the node fail
+/// Simulate a node failure
 ///
-/// It ignores all communication for that long, and recovers then.
+/// The node ignores all communication for the given duration and then recovers.
 #[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
     responses((status = 202, description = "It fails now", body = FailCommand), OfCommands))]
 pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<HttpResponse, Refusal> {
@@ -133,9 +135,10 @@ pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<H
     Ok(HttpResponse::Accepted().json(command))
 }
 
-/// Shut the node down
+/// Shut down the node
 ///
-/// It hands over if it leads, finishes its jobs, and stands by: its process lives, and it takes part in nothing until it is told to restart.
+/// The node transfers leadership if it is the leader, finishes its jobs and enters standby. The process keeps running,
+/// but stays out of the cluster until it is restarted.
 #[utoipa::path(post, path = route::SHUTDOWN, operation_id = "node_shutdown", tag = "node", security(("admin_token" = [])),
     responses((status = 202, description = "It begins to, or stands by already", body = StandbyAnswer), Always))]
 pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
@@ -143,9 +146,9 @@ pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Accepted().json(StandbyAnswer { node: node.shared.node(), stood_by: false })
 }
 
-/// Restart a node that stands by
+/// Restart a node that is in standby
 ///
-/// It catches up with the others, and is Active then. A node that takes part already goes on.
+/// The node catches up with its peers and becomes Active. Has no effect on a node that is already running.
 #[utoipa::path(post, path = route::RESTART, operation_id = "node_restart", tag = "node", security(("admin_token" = [])),
     responses((status = 202, description = "It takes part, or will in a moment", body = StandbyAnswer), Unready))]
 pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
@@ -157,16 +160,16 @@ pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
     Ok(HttpResponse::Accepted().json(StandbyAnswer { node: id, stood_by: false }))
 }
 
-/// The simulated faults of the node's links
+/// List the node's injected link faults
 #[utoipa::path(get, path = route::FAULTS, operation_id = "faults", tag = "node",
     responses((status = 200, description = "All that stand", body = [LinkFault]), Always))]
 pub async fn faults(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Ok().json(node.faults.standing())
 }
 
-/// Set the faults of the node's links
+/// Set the node's injected link faults
 ///
-/// The new list replaces the old one; an empty one heals all links.
+/// Replaces the current list. An empty list clears all faults.
 #[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
     responses((status = 200, description = "All that stand now", body = [LinkFault]), OfCommands))]
 pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> Result<HttpResponse, Refusal> {
@@ -174,9 +177,9 @@ pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> 
     Ok(HttpResponse::Ok().json(node.faults.standing()))
 }
 
-/// The process runs
+/// Check liveness
 ///
-/// Never depends on a quorum.
+/// Succeeds whenever the process is running, with or without a quorum.
 #[utoipa::path(get, path = route::LIVEZ, operation_id = "livez", tag = "health", security(()),
     responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), Always))]
 pub async fn livez() -> &'static str {
@@ -186,15 +189,16 @@ pub async fn livez() -> &'static str {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReadinessQuery {
-    /// `store` asks whether the node also reads, writes and opens pictures.
+    /// With `store`, also checks that the node can serve reads, writes and image views.
     #[serde(rename = "for", default)]
     #[param(inline)]
     need: Need,
 }
 
-/// The node takes jobs
+/// Check readiness
 ///
-/// With `for=store` also reads, writes and views: a node that hears no coordinator can do none of them.
+/// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
+/// all of which require contact with a coordinator.
 #[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessQuery),
     responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), Unready))]
 pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessQuery>) -> Result<&'static str, Refusal> {

@@ -1,4 +1,4 @@
-//! The description of all routes (OpenAPI 3.1), generated from the handlers and their types.
+//! The OpenAPI 3.1 document, generated from the handlers and their types.
 
 use std::sync::LazyLock;
 
@@ -69,7 +69,7 @@ impl Modify for AdminToken {
     }
 }
 
-/// The document, as pretty JSON.
+/// Returns the OpenAPI document as pretty-printed JSON.
 pub fn openapi_json() -> String {
     Document::openapi().to_pretty_json().expect("a document of strings and numbers can be written as JSON")
 }
@@ -85,7 +85,7 @@ static RENDERED: LazyLock<RenderedDocument> = LazyLock::new(|| {
     RenderedDocument { json, tag }
 });
 
-/// This document
+/// Get this OpenAPI document
 #[utoipa::path(get, path = route::OPENAPI, operation_id = "openapi", tag = "node", security(()),
     params(("if-none-match" = Option<String>, Header, description = "The `etag` of a copy, or several; `*` for any")),
     responses(
@@ -101,7 +101,7 @@ pub async fn document(request: HttpRequest) -> HttpResponse {
     let is_known = match IfNoneMatch::parse(&request) {
         Ok(IfNoneMatch::Any) => true,
         Ok(IfNoneMatch::Items(known)) => known.iter().any(|known| known.weak_eq(tag)),
-        // A header that cannot be parsed matches no document.
+        // A malformed header matches nothing.
         Err(_) => false,
     };
     let mut response = if is_known { HttpResponse::NotModified() } else { HttpResponse::Ok() };
@@ -123,7 +123,7 @@ mod tests {
         serde_json::from_str(&openapi_json()).unwrap()
     }
 
-    /// Each operation as path, method and what its `security` says.
+    /// Returns `(path, method, security)` for each operation.
     fn operations(document: &Value) -> BTreeSet<(String, String, Option<String>)> {
         let paths = document["paths"].as_object().unwrap();
         let of_path = |(path, item): (&String, &Value)| {
@@ -136,7 +136,7 @@ mod tests {
         paths.iter().flat_map(of_path).collect()
     }
 
-    /// All that is served is documented, and nothing else. Each route asks for the token or signature that the document names.
+    /// The served routes and their authentication requirements must match the document exactly.
     #[test]
     fn each_route_stands_in_the_document_and_each_operation_is_served() {
         let served = routes::all().into_iter().map(|route| {
@@ -152,7 +152,6 @@ mod tests {
         assert_eq!(served.collect::<BTreeSet<_>>(), operations(&document()));
     }
 
-    /// Each operation has a summary for people, and an id of its own for programs.
     #[test]
     fn each_operation_is_described() {
         let document = document();
@@ -169,7 +168,7 @@ mod tests {
         }
     }
 
-    /// Programs that generate clients need every reference to resolve.
+    /// Client generators require every `$ref` to resolve.
     #[test]
     fn every_reference_resolves() {
         fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {

@@ -1,4 +1,4 @@
-//! Which refusals each kind of call may get, for the OpenAPI document.
+//! The error responses of each kind of route, for the OpenAPI document.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use image_cloud_base::protocol::problem::ProblemCode;
 use utoipa::IntoResponses;
 use utoipa::openapi::{ContentBuilder, Header, Ref, RefOr, Response, ResponseBuilder};
 
-/// Refusals that any call may get: its `Host`, its `Origin` or its token is wrong, or the node fails meanwhile.
+/// Errors that any route can return: an invalid `Host`, `Origin` or token, or a node failure during the request.
 const OF_ALL: [ProblemCode; 4] =
     [ProblemCode::Unauthorized, ProblemCode::Forbidden, ProblemCode::Dropped, ProblemCode::Internal];
 
@@ -24,18 +24,18 @@ macro_rules! refusals {
 }
 
 refusals! {
-    /// No refusals besides those that any call may get.
+    /// Only the errors common to all routes.
     Always [];
     OfQueries [BadRequest];
-    /// Calls with a small body.
+    /// Requests with a small body.
     OfCommands [BadRequest, TooLarge, TooSlow, Overloaded];
-    /// Reads of the key-value store.
+    /// Key-value reads.
     OfReads [BadRequest, NotLeader, NotFound, TooLarge, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
-    /// Writes to the key-value store.
+    /// Key-value writes.
     OfWrites [BadRequest, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown];
     OfInvitations [BadRequest, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown,
         NoClusterId];
-    /// The question for the cluster's name and public key.
+    /// Requests for the cluster's name and public key.
     OfIdentity [NoClusterId];
     OfSignedReads [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotLeader, TooLarge, TooSlow, NoLeader, NoQuorum,
         Overloaded, OutcomeUnknown, NoClusterId];
@@ -44,20 +44,20 @@ refusals! {
     OfJoints [BadRequest, SignatureRefused, NotFound, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
     OfKeptReads [BadRequest, SignatureRefused, NotFound, Overloaded, NoClusterId];
     OfKeptWrites [BadRequest, SignatureRefused, TooLarge, TooSlow, Conflict, NoQuorum, Overloaded, StorageFull, NoClusterId];
-    /// Changes of the members.
+    /// Membership changes.
     OfChanges [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     OfUpgrades [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     OfBackups [NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
     OfWatches [BadRequest, Forgotten, Overloaded];
     /// Image jobs.
     OfJobs [SignatureRefused, NotFound, BadRequest, TooLarge, TooSlow, BadImage, CarrierTooSmall, Busy, NotActive, NoClusterId];
-    /// The question for the hash of the state.
+    /// State hash requests.
     OfHashes [Overloaded];
-    /// The question whether the node is ready.
+    /// Readiness checks.
     Unready [BadRequest, NotActive, NoQuorum];
 }
 
-/// One response for each HTTP status. Its description lists the problem codes that have this status.
+/// Builds one response per HTTP status, described by the problem codes that map to it.
 fn described(codes: &[ProblemCode]) -> BTreeMap<String, RefOr<Response>> {
     let mut names: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     for code in codes.iter().chain(&OF_ALL) {

@@ -1,8 +1,8 @@
-//! A joint is a relay for two users who cannot reach one another. Both connect to this node, and it passes on to each what the other sends.
+//! A relay for two users who cannot connect directly. Both connect to this node, which forwards bytes between them.
 //!
-//! The users speak their own TLS through the joint, so the node cannot read it. It keeps only the few pieces that are under way. The owner
-//! of pictures opens a connection, called a line, and waits. A user who was offered a picture calls with the number of that letter, and is
-//! connected to the owner's line.
+//! The users run end-to-end TLS over the relay, so the node cannot read the traffic, and it buffers only a few chunks.
+//! An image owner opens a connection and waits. A recipient connects with the number of the offer and is paired with
+//! the owner's connection.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -32,45 +32,43 @@ use super::openapi_errors::OfJoints;
 use super::{auth, server};
 use crate::services::Node;
 
-/// The protocol to which the connection is upgraded. It is the only one whose bytes the HTTP library passes on, and proxies know it. No
-/// WebSocket frames follow.
+/// The upgrade protocol. It is the only one for which actix-web passes raw bytes through, and proxies support it. No
+/// WebSocket framing is used.
 const PROTOCOL: &str = "websocket";
 
-/// How many lines may wait at a time, one for each user.
+/// Maximum number of waiting owner connections. Each user can have one.
 const LINES: usize = 4096;
-/// How many joints there may be at a time: in all, and for one reader.
+/// Maximum number of concurrent relays, in total and per recipient.
 const JOINTS: usize = 64;
 const JOINTS_PER_READER: usize = 8;
-/// How long a caller waits for a line of the owner. Another caller may just have taken the last one.
+/// How long a recipient waits for an owner connection. Another recipient may have just taken the previous one.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How long the owner may send nothing before the joint ends.
+/// A relay closes if the owner sends nothing for this long.
 const IDLE: Duration = Duration::from_secs(60);
-/// The most that an owner may send through one joint.
+/// Rate limit for the owner's side of a relay.
 const BYTES_PER_SECOND: u64 = 256 << 20;
-/// How many pieces may be under way in each direction. The HTTP library reads up to 32 KiB at once.
+/// Chunks buffered in each direction. A chunk from actix-web is at most 32 KiB.
 const PIECES: usize = 8;
 
-/// All joints of this node.
+/// The relay state of this node.
 #[derive(Default)]
 pub struct Relays {
     table: Mutex<Table>,
-    /// Notified when an owner begins to wait.
+    /// Notified when an owner connection is registered.
     owner_waits: Notify,
 }
 
 #[derive(Default)]
 struct Table {
     waiting: HashMap<UserId, WaitingOwner>,
-    /// How many joints each reader has.
+    /// Number of active relays per recipient.
     joined: HashMap<UserId, usize>,
 }
 
-/// The connection of an owner who waits for a caller. If the owner has gone, one of the two channels is closed.
+/// An owner connection that is waiting for a recipient. One of the channels closes when the owner disconnects.
 struct WaitingOwner {
     since: Moment,
-    /// Bytes from the owner.
     from_owner: mpsc::Receiver<Bytes>,
-    /// Bytes to the owner.
     to_owner: mpsc::Sender<Bytes>,
 }
 
@@ -85,7 +83,7 @@ impl Relays {
         self.table.lock()
     }
 
-    /// Keeps a line until somebody calls. It replaces an earlier line of the same user.
+    /// Registers a waiting owner connection, replacing any earlier one of the same user.
     fn wait(&self, user: UserId, line: WaitingOwner) -> Result<(), Refusal> {
         let waiting = &mut self.table().waiting;
         let longest = 2 * Duration::from_millis(WAITING_MS);
@@ -98,7 +96,7 @@ impl Relays {
         Ok(())
     }
 
-    /// Takes the line of that user. Waits for one, but not longer than [`PATIENCE`].
+    /// Takes the waiting connection of `user`, waiting up to [`PATIENCE`] for one.
     async fn line_of(&self, user: UserId) -> Option<WaitingOwner> {
         let taken = async {
             loop {
@@ -113,7 +111,7 @@ impl Relays {
         timeout(PATIENCE, taken).await.ok()
     }
 
-    /// Counts a new joint of this reader. Refuses it if there are too many.
+    /// Reserves a relay slot for a recipient, or fails if a limit is reached.
     fn reserve_joint(self: &Arc<Self>, user: UserId) -> Result<RelaySlot, Refusal> {
         let joined = &mut self.table().joined;
         let of_reader = joined.get(&user).copied().unwrap_or_default();
@@ -130,7 +128,7 @@ fn full() -> Refusal {
     Problem::new(ProblemCode::Overloaded, detail).retry_after(1000).into()
 }
 
-/// Counts one joint of a reader until it is dropped.
+/// A recipient's relay slot, released on drop.
 struct RelaySlot {
     joints: Arc<Relays>,
     user: UserId,
@@ -150,14 +148,14 @@ impl Drop for RelaySlot {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct JointQuery {
-    /// The offer whose owner is called. Without it, the caller waits to be called.
+    /// Number of the offer whose owner to connect to. If omitted, the caller waits for an incoming connection.
     letter: Option<u64>,
 }
 
-/// Reach somebody through this node
+/// Connect to another user through this node
 ///
-/// Joins the caller's connection to that of the user who offers the picture of the letter, or keeps it until somebody calls. What both send is
-/// handed on as it is.
+/// Relays the caller's connection to the user who made the offer. Without an offer number, holds the connection until a
+/// recipient connects. Data is forwarded unchanged in both directions.
 #[utoipa::path(get, path = route::JOINT, operation_id = "joint", tag = "letters",
     params(
         ("idempotency-key" = RequestId, Header, description = "Of this request"),
@@ -229,8 +227,8 @@ async fn join(
     Ok(response.streaming(paced(line.from_owner, node.clone().into_inner(), place)))
 }
 
-/// The answer to a `Sec-WebSocket-Key`. It shows a proxy that the server has understood the upgrade (RFC 6455, 4.2.2). It is no secret, so
-/// SHA-1 is good enough.
+/// Computes `Sec-WebSocket-Accept`, which confirms the upgrade to proxies (RFC 6455, section 4.2.2). It has no security
+/// role, so SHA-1 is sufficient.
 fn accept(key: &[u8]) -> String {
     let mut hasher = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
     hasher.update(key);
@@ -238,7 +236,7 @@ fn accept(key: &[u8]) -> String {
     BASE64_STANDARD.encode(hasher.finish())
 }
 
-/// Passes on what one side sends, until either side has gone.
+/// Forwards the request payload to the channel until either side closes.
 async fn forward(mut payload: web::Payload, to: mpsc::Sender<Bytes>) {
     loop {
         let piece = tokio::select! {
@@ -252,8 +250,8 @@ async fn forward(mut payload: web::Payload, to: mpsc::Sender<Bytes>) {
     }
 }
 
-/// Streams the owner's bytes, at no more than [`BYTES_PER_SECOND`]. The stream ends after a long silence ([`IDLE`]), or when the node
-/// fails.
+/// Streams the owner's bytes, limited to [`BYTES_PER_SECOND`]. The stream ends after [`IDLE`] without data, or when the
+/// node fails.
 fn paced(
     from_owner: mpsc::Receiver<Bytes>,
     node: Arc<Node>,
@@ -279,7 +277,7 @@ fn paced(
 mod tests {
     use super::*;
 
-    /// The example of RFC 6455, 1.3.
+    /// Test vector from RFC 6455, section 1.3.
     #[test]
     fn a_websocket_key_is_answered_as_the_standard_says() {
         assert_eq!(accept(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");

@@ -1,4 +1,4 @@
-//! Counts and times the requests of programs and people, for `/metrics`.
+//! Request counters and latency histograms for `/metrics`.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use image_cloud_base::protocol::{job, kv, sharing};
 use prometheus::core::Collector;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
 
-/// The upper ends of the times that are told apart, in seconds.
+/// Upper bounds of the histogram buckets, in seconds.
 const TIMES: [f64; 11] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
 
-/// What a request is about.
+/// The value of the `kind` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Read,
     Write,
-    /// A view, or another change of the rights to a picture.
+    /// A view, or another change to an image's rights.
     Rights,
-    /// A picture to be locked or labelled.
+    /// A seal or label job.
     Image,
 }
 
@@ -28,7 +28,7 @@ const KINDS: [(Kind, &str); 4] =
 const RESULTS: [&str; 3] = ["done", "refused", "failed"];
 
 impl Kind {
-    /// None for requests that are not counted.
+    /// Returns the kind of a request, or `None` if it is not measured.
     pub fn of(request: &ServiceRequest) -> Option<Kind> {
         let path = request.match_info().as_str();
         if path.starts_with(kv::route::KV) {
@@ -42,17 +42,15 @@ impl Kind {
     }
 }
 
-/// The counters of a node. All threads of its server share them.
+/// A node's request metrics, shared by all server threads.
 pub struct Measured {
     times: HistogramVec,
     results: IntCounterVec,
-    /// The same, found by kind and result without a look at their names.
+    /// Cached metric handles, indexed by kind and result to avoid label lookups.
     of_kinds: Vec<(Histogram, [IntCounter; 3])>,
 }
 
 impl Measured {
-    /// # Errors
-    /// The library refuses a name.
     pub fn new() -> prometheus::Result<Measured> {
         let times = HistogramOpts::new("image_cloud_request_seconds", "Time from a request's head to its answer's.");
         let times = HistogramVec::new(times.buckets(TIMES.to_vec()), &["kind"])?;

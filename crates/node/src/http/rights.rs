@@ -1,4 +1,5 @@
-//! Rights to locked images: views, grants, leases. Clients send only the header of an image, never the image itself.
+//! Endpoints for rights to sealed images: views, grants and leases. Clients send only an image's header, never the
+//! image.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
@@ -18,14 +19,14 @@ use crate::services::Node;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ImagesQuery {
-    /// Images behind this one.
+    /// Return only images after this ID.
     after: Option<ImageId>,
 }
 
-/// Spend a view, or change who may
+/// Use a view or change permissions
 ///
-/// A view or a lease is answered with the key of the image, encrypted to the caller. The same id is answered again and spends nothing, for
-/// as long as anything is known of the image.
+/// For a view or lease, the response contains the image key, encrypted for the caller. As long as the cluster has a
+/// record of the image, repeating a request ID returns the same response without using another view.
 #[utoipa::path(post, path = route::RIGHTS, operation_id = "images_rights", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = RightsRequest, security(("signature" = [])),
@@ -39,9 +40,9 @@ pub async fn rights(
     json(&node.rights.act(auth::signed_header(signer, &header)?, action).await?, &request)
 }
 
-/// Look at the rights to an image
+/// Get the permissions for an image
 ///
-/// Spends nothing. The owner sees everybody's right, and the audit chain.
+/// Does not use a view. The owner also sees every user's permissions and the audit chain.
 #[utoipa::path(post, path = route::LOOK, operation_id = "images_look", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     request_body = LookRequest, security(("signature" = [])),
@@ -55,9 +56,9 @@ pub async fn look(
     json(&node.rights.look(auth::signed_header(signer, &header)?, after).await?, &request)
 }
 
-/// One's own images
+/// List the caller's images
 ///
-/// Those of which anything is known: with the first view or grant.
+/// Includes only images that the cluster has a record of. The record is created by the first view or grant.
 #[utoipa::path(get, path = route::IMAGES, operation_id = "images_list", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     security(("signature" = [])),
@@ -71,9 +72,10 @@ pub async fn images(
     json(&node.rights.images(signer, query.after).await?, &request)
 }
 
-/// Get a header for an image that one locks by oneself
+/// Create a header for client-side encryption
 ///
-/// No picture comes to the cluster. The node draws the nonce; the key comes encrypted to the cluster's public key.
+/// The image is not sent to the cluster. The client sends the image key encrypted with the cluster's public key, and
+/// the node generates the nonce.
 #[utoipa::path(post, path = route::HEADER, operation_id = "images_header", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     request_body = HeaderRequest, security(("signature" = [])),

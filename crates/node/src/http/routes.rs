@@ -1,5 +1,5 @@
-//! The table of all routes: path, method, who may call, and the handler. Path and method come from the OpenAPI description of the handler,
-//! so the server and its documentation cannot differ.
+//! The route table: path, method, required authentication and handler. Paths and methods come from the handlers'
+//! OpenAPI annotations, so the server cannot diverge from its documentation.
 
 use std::iter;
 
@@ -17,9 +17,9 @@ use super::{
     rights, share_links, upgrade, users, watch,
 };
 
-/// One method of one path.
+/// A handler for one path and method.
 pub struct ApiRoute {
-    /// The path as in the OpenAPI document, with `{name}` where a part varies.
+    /// The OpenAPI path template, with `{name}` for parameters.
     pub path: String,
     pub method: HttpMethod,
     pub needs: Needs,
@@ -27,7 +27,7 @@ pub struct ApiRoute {
     route: Route,
 }
 
-/// All routes. Those of one path must stand together, because [`register`] groups neighbours.
+/// Returns all routes. Routes with the same path must be adjacent, because [`register`] groups consecutive entries.
 pub fn all() -> Vec<ApiRoute> {
     vec![
         on::<kv::__path_get, _, _>(kv::get),
@@ -81,7 +81,7 @@ pub fn all() -> Vec<ApiRoute> {
     ]
 }
 
-/// Serves a handler at the path and method of its OpenAPI description `D`.
+/// Creates a route for `handler`, with the path and method of its OpenAPI annotation `D`.
 fn on<D, H, A>(handler: H) -> ApiRoute
 where
     D: utoipa::Path,
@@ -124,7 +124,7 @@ impl ApiRoute {
         ApiRoute { verifier, ..self }
     }
 
-    /// The methods that this route answers: where GET is, also HEAD. The library then leaves out the body.
+    /// Returns the methods of this route. GET implies HEAD, for which actix-web omits the body.
     fn methods(&self) -> Vec<Method> {
         match in_actix(&self.method) {
             Method::GET => vec![Method::GET, Method::HEAD],
@@ -141,13 +141,13 @@ impl ApiRoute {
     }
 }
 
-/// Adds all routes, and the fallback for unknown ones. A request with another method is rejected, and `Allow` lists the valid ones.
+/// Registers all routes and the fallback for unknown paths. An unsupported method is rejected with an `Allow` header.
 pub fn register(config: &mut web::ServiceConfig, access: &Access) {
     config.default_service(access.protect(web::to(error::no_such_route), Needs::TokenElsewhere, Verifier::Middleware));
     let mut routes = all().into_iter().peekable();
     while let Some(first) = routes.next() {
         let path = first.path.clone();
-        // Using the wrong method is not an administrative action.
+        // The method-not-allowed fallback is not an admin action.
         let needs = if first.needs == Needs::Token { Needs::TokenElsewhere } else { first.needs };
         let others = iter::from_fn(|| routes.next_if(|next| next.path == path));
         let of_path: Vec<ApiRoute> = iter::once(first).chain(others).collect();
@@ -157,7 +157,7 @@ pub fn register(config: &mut web::ServiceConfig, access: &Access) {
             async { error::no_such_method(request).await.customize().insert_header(allowed) }
         };
         let refuse = access.protect(web::to(refuse), needs, Verifier::Middleware);
-        // A key may have slashes.
+        // Keys may contain slashes.
         let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(refuse);
         config
             .service(of_path.into_iter().fold(resource, |resource, served| resource.route(served.into_route(access))));

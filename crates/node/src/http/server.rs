@@ -1,8 +1,8 @@
-//! The HTTP server, and how long its connections live.
+//! The HTTP server and its connection lifetime limits.
 //!
-//! The library limits the time for the head of each request, and the silence between two requests. But it waits without limit for the rest
-//! of a chunked body that nobody reads. So each connection has an age limit. Past that, its next answer is the last one, and says so. At
-//! twice that age it is cut in any case.
+//! actix-web has timeouts for request headers and idle connections, but waits indefinitely for the rest of an unread
+//! chunked body. Each connection therefore has a maximum age, after which its next response carries
+//! `Connection: close`. At twice that age, it is closed unconditionally.
 
 use std::any::Any;
 use std::io;
@@ -24,27 +24,27 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// How long a new connection may stay silent, and how long the head of a request may take to arrive.
+/// Timeout for the first byte on a new connection, and for receiving request headers.
 const HEAD_TIME: Duration = Duration::from_secs(5);
 
-/// How long a connection may stay idle between two requests, and how long a client may leave an answer unread.
+/// Timeout between requests on a keep-alive connection, and for a client to read a response.
 const IDLE_TIME: Duration = Duration::from_secs(75);
 
-/// How long a finished connection stays open for a client that still sends. A client that is refused while it sends a large body reads the
-/// refusal only after that. If the connection closed earlier, the refusal would be lost.
+/// Linger time for a client that is still sending. A client whose large upload is rejected reads the error only after
+/// it finishes sending, so closing earlier would lose the error.
 const DISCONNECT_TIME: Duration = Duration::from_secs(5);
 
-/// How long answers may take to leave after the server was told to stop.
+/// Grace period for in-flight responses during shutdown.
 const SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 
-/// A running server. End it with [`stop`](Self::stop).
+/// A running server. Shut it down with [`stop`](Self::stop).
 pub struct Server {
     handle: ServerHandle,
-    /// Each connection holds a clone, so the number of clones tells how many are open.
+    /// Cloned by each connection, so the reference count tracks the open connections.
     open: Arc<()>,
 }
 
-/// The limits of a server, as [`ServerSettings`](super::ServerSettings) explains them.
+/// Resource limits of a server. See [`ServerSettings`](super::ServerSettings).
 pub struct Bounds {
     pub threads: usize,
     pub connections: u32,
@@ -52,10 +52,7 @@ pub struct Bounds {
 }
 
 impl Server {
-    /// Starts a server. Each of its threads makes its own app with `app`. Call it inside an actor system.
-    ///
-    /// # Errors
-    /// The system refused the listener.
+    /// Starts a server that calls `app` once per worker thread. Must be called inside an actor system.
     pub fn start<F, T, B>(
         listener: TcpListener,
         tls: Option<ServerConfig>,
@@ -76,7 +73,7 @@ impl Server {
             .keep_alive(IDLE_TIME)
             .client_request_timeout(HEAD_TIME)
             .client_disconnect_timeout(DISCONNECT_TIME)
-            // Without this a short answer in two pieces takes one more round trip.
+            // Without this, a short response sent in two writes costs an extra round trip.
             .tcp_nodelay(true)
             .disable_signals()
             .shutdown_timeout(SHUTDOWN_TIME.as_secs())
@@ -95,9 +92,9 @@ impl Server {
         Ok(Server { handle, open })
     }
 
-    /// Closes the port, and waits until the answers that are under way have left, for at most `SHUTDOWN_TIME`.
+    /// Closes the listener and waits up to `SHUTDOWN_TIME` for in-flight responses.
     pub async fn stop(self) {
-        // Do not wait for this: the library checks only once a second whether all connections have ended.
+        // Not awaited, because actix-web checks for closed connections only once per second.
         let _stopping = self.handle.stop(true);
         let end = now() + SHUTDOWN_TIME;
         while Arc::strong_count(&self.open) > OWN_COPIES && now() < end {
@@ -106,14 +103,15 @@ impl Server {
     }
 }
 
-/// Clones of `open` that belong to no connection: one in [`Server`], and one from which the others are made.
+/// References to the connection tracker that belong to no connection: one in [`Server`] and one in the `on_connect`
+/// callback.
 const OWN_COPIES: usize = 2;
 
-/// The age limit of one connection.
+/// Enforces the maximum age of a connection.
 struct Life {
     old_from: Moment,
     ending: JoinHandle<()>,
-    /// Held for as long as a server that stops must wait for this connection.
+    /// Held while a graceful shutdown must wait for this connection.
     open: Mutex<Option<Arc<()>>>,
 }
 
@@ -122,12 +120,12 @@ impl Life {
         let in_clear = connection.downcast_ref::<TcpStream>();
         let tls = || connection.downcast_ref::<TlsStream<TcpStream>>().map(|tls| tls.get_ref().0);
         let stream = in_clear.or_else(tls)?;
-        // Without this, a client that stops reading but keeps the connection would also keep its place.
+        // Otherwise, a client that stops reading would hold its connection slot indefinitely.
         let _ = sockopt::set_tcp_user_timeout(stream, IDLE_TIME.as_millis() as u32);
         let socket = std::net::TcpStream::from(stream.as_fd().try_clone_to_owned().ok()?);
         let ending = rt::spawn(async move {
             sleep(2 * time).await;
-            // An error means that the connection has just ended.
+            // An error means that the connection is already closed.
             let _ = socket.shutdown(Shutdown::Both);
         });
         Some(Life { old_from: now() + time, ending, open: Mutex::new(Some(open)) })
@@ -140,7 +138,7 @@ impl Drop for Life {
     }
 }
 
-/// Exempts an upgraded connection from the age limit, and from the wait when the server stops. It has limits of its own.
+/// Exempts an upgraded connection from the age limit and from the wait at shutdown. It enforces its own limits.
 pub fn keep(request: &HttpRequest) {
     if let Some(life) = request.conn_data::<Life>() {
         life.ending.abort();
@@ -148,15 +146,15 @@ pub fn keep(request: &HttpRequest) {
     }
 }
 
-/// Closes an old connection with this answer, and says so in the headers. The client sends its next request on a new connection, so none is
-/// lost.
+/// Closes the connection after this response if it has exceeded its maximum age. The `Connection: close` header makes
+/// the client reconnect, so no request is lost.
 pub fn close_if_old<B>(response: &mut ServiceResponse<B>) {
     if response.request().conn_data::<Life>().is_some_and(|life| now() >= life.old_from) {
         close(response);
     }
 }
 
-/// Makes this answer the last one of its connection.
+/// Closes the connection after this response.
 pub fn close<B>(response: &mut ServiceResponse<B>) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.response_mut().head_mut().set_connection_type(ConnectionType::Close);

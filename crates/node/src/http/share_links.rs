@@ -1,4 +1,4 @@
-//! Links to pictures, for their owners. Whoever opens a link uses another port (`link_page/`).
+//! Endpoints for managing share links. Recipients open links on a separate port (`share_page/`).
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::RequestId;
@@ -13,9 +13,9 @@ use super::openapi_errors::{OfSignedReads, OfSignedWrites};
 use super::{auth, body_limits};
 use crate::services::Node;
 
-/// The caller's links
+/// List the caller's share links
 ///
-/// Those that work, each with its views.
+/// Returns the active links with their view counts.
 #[utoipa::path(get, path = route::LINKS, operation_id = "links_list", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     security(("signature" = [])),
@@ -26,9 +26,10 @@ pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpRes
     json(&Links { address: node.link_place.address.clone(), links }, &request)
 }
 
-/// Make a link to pictures
+/// Create a share link
 ///
-/// The cluster has their kept files and the encrypted list by now. If the caller has a link with this id, the pictures are added to it.
+/// The images and the encrypted image list must already be stored in the cluster. If the caller already has a link with
+/// this ID, the images are added to it.
 #[utoipa::path(post, path = route::LINKS, operation_id = "links_make", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = LinkRequest, security(("signature" = [])),
@@ -47,13 +48,13 @@ pub async fn make(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LinkQuery {
-    /// The number of the link.
+    /// Number of the share link.
     number: u64,
 }
 
-/// Take a link back
+/// Revoke a share link
 ///
-/// From then on it opens nothing, not even a picture for which a view was spent.
+/// A revoked link no longer opens any image, including images for which a view was already used.
 #[utoipa::path(delete, path = route::LINKS, operation_id = "links_close", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt"), LinkQuery),
     security(("signature" = [])),

@@ -1,5 +1,5 @@
-//! HTTP at a node that was shut down by command and stands by. It says that it lives and how it is, and takes the command to restart. It
-//! refuses all other calls, so that clients go to another node.
+//! The HTTP server of a node in standby. It serves liveness, status and events, and accepts the restart command. Other
+//! requests are rejected, so that clients fail over to another node.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -21,25 +21,22 @@ use super::server::{Bounds, Server};
 use super::{ServerSettings, middleware, node};
 use crate::state::Shared;
 
-/// The state of a node that stands by.
+/// The state of a node in standby.
 #[derive(Debug)]
 pub struct Standby {
-    /// The status that it reports.
+    /// The status reported while in standby.
     pub status: NodeStatus,
-    /// What has happened at it.
+    /// Shared node state, including the event log.
     pub shared: Arc<Shared>,
     /// The node's HTTP address.
     pub address: SocketAddr,
-    /// The host names by which the cluster knows it.
+    /// The node's host names in the cluster.
     pub names: Vec<String>,
-    /// Notified when the node must take part again.
+    /// Notified when a restart is requested.
     pub restart: Notify,
 }
 
-/// Serves HTTP for a node that stands by, as [`serve`](super::serve) does for one that takes part.
-///
-/// # Errors
-/// The system refused the listener.
+/// Starts the standby HTTP server, the counterpart of [`serve`](super::serve) for an active node.
 pub fn stand_by(listener: TcpListener, settings: ServerSettings, standby: Arc<Standby>) -> io::Result<Server> {
     let ServerSettings { access, tls, connections, connection_time } = settings;
     let (access, standby) = (web::Data::new(access), web::Data::from(standby));

@@ -1,4 +1,4 @@
-//! HTTP over TLS with the node's certificate. Clients need no certificate: they show tokens or signatures.
+//! TLS for the HTTP server. Clients authenticate with tokens or signatures, so they need no certificate.
 
 use std::sync::Arc;
 
@@ -9,21 +9,23 @@ use rustls::crypto::aws_lc_rs;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-/// The certificate that the server shows. It can be renewed while the server runs.
+/// The server certificate, which can be replaced at run time.
 #[derive(Debug)]
 pub struct Certificate(RwLock<Arc<CertifiedKey>>);
 
 impl Certificate {
+    /// Creates the certificate from the node's credentials.
+    ///
     /// # Errors
-    /// Certificate and key do not belong together.
+    /// Fails if the private key does not match the certificate.
     pub fn new(credentials: &Credentials) -> Result<Certificate, rustls::Error> {
         Ok(Certificate(RwLock::new(certified(credentials)?)))
     }
 
-    /// Shows another certificate from now on.
+    /// Replaces the certificate for new connections.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// See [`new`](Self::new).
     pub fn renew(&self, credentials: &Credentials) -> Result<(), rustls::Error> {
         *self.0.write() = certified(credentials)?;
         Ok(())
@@ -31,7 +33,7 @@ impl Certificate {
 }
 
 fn certified(credentials: &Credentials) -> Result<Arc<CertifiedKey>, rustls::Error> {
-    // The authority's own certificate goes along: whoever joins knows only its fingerprint.
+    // Include the CA certificate in the chain, because a joining client knows only its fingerprint.
     let chain = vec![credentials.certificate.clone(), credentials.authority.clone()];
     let key = CertifiedKey::from_der(chain, credentials.key.clone_key(), &aws_lc_rs::default_provider())?;
     Ok(Arc::new(key))
@@ -43,16 +45,13 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-/// The server's side of TLS.
-///
-/// # Errors
-/// The library cannot use its own defaults.
+/// Builds the server's TLS configuration.
 pub fn server_config(certificate: Arc<Certificate>) -> Result<ServerConfig, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_cert_resolver(certificate);
-    // ALPN (RFC 7301): a client that also offers other protocols learns that the server speaks this one.
+    // ALPN (RFC 7301) selects HTTP/1.1 for clients that also offer other protocols.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -68,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// A client or proxy that offers several protocols must not have to guess which one the server speaks.
+    /// A client or proxy that offers several protocols must not have to guess which one the server uses.
     #[test]
     fn http_1_1_is_announced() {
         let valid = Validity::of_node(image_cloud_base::time::unix_millis() / 1000);

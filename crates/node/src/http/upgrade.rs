@@ -1,4 +1,4 @@
-//! Finishes an upgrade of the cluster.
+//! The endpoint that finalizes a cluster upgrade.
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
@@ -8,10 +8,10 @@ use super::error::Refusal;
 use super::openapi_errors::OfUpgrades;
 use crate::services::Node;
 
-/// Finish an upgrade
+/// Finalize an upgrade
 ///
-/// From now on the cluster works like its newest release: no older program can take part, or read the data. Refused as long as a member
-/// runs one.
+/// Raises the cluster version to the newest release. Older binaries can then no longer join the cluster or read its
+/// data. Fails if any member still runs an older binary.
 #[utoipa::path(post, path = route::UPGRADE, operation_id = "finish_upgrade", tag = "cluster", security(("admin_token" = [])),
     responses((status = 200, description = "It is done, or was before", body = Upgraded), OfUpgrades))]
 pub async fn finish(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {

@@ -1,4 +1,4 @@
-//! Users: who they are, and how somebody becomes one.
+//! User endpoints: listing, registration, invitations and key management.
 
 use std::time::Duration;
 
@@ -22,22 +22,22 @@ use super::openapi_errors::{OfInvitations, OfReads, OfSignedWrites};
 use super::{addresses, body_limits};
 use crate::services::{Node, WhichUsers};
 
-/// How long an invitation may stay open, in milliseconds: a year.
+/// Maximum validity of an invitation: one year, in milliseconds.
 const INVITATION_LIMIT_MS: u64 = 365 * 24 * 3_600_000;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct UsersQuery {
-    /// The user of this name; case does not matter.
+    /// Find the user with this name (case-insensitive).
     name: Option<String>,
-    /// The user with this id.
+    /// Find the user with this ID.
     id: Option<UserId>,
-    /// Users behind this one.
+    /// Return only users after this ID.
     after: Option<UserId>,
 }
 
-/// What a client must know before it can sign
+/// Get the cluster identity needed to sign requests
 #[utoipa::path(get, path = route::IDENTITY, operation_id = "cluster_identity", tag = "users", security(()),
     responses((status = 200, description = "The cluster's name and public key", body = ClusterIdentity),
         super::openapi_errors::OfIdentity))]
@@ -51,7 +51,7 @@ pub async fn identity(
     Ok(HttpResponse::Ok().json(node.rights.identity(access.every_call, nodes)?))
 }
 
-/// Users, in the order of their ids
+/// List users in ID order
 #[utoipa::path(get, path = route::USERS, operation_id = "users_list", tag = "users",
     responses((status = 200, description = "A page; `more` says whether there are others behind it", body = Users), OfReads))]
 pub async fn list(
@@ -68,9 +68,9 @@ pub async fn list(
     json(&node.rights.users(which).await?, &request)
 }
 
-/// Become a user
+/// Register a user
 ///
-/// Signed with the keys in the body. Off loopback it needs an invitation.
+/// The request must be signed with the keys in its body. On non-loopback addresses, it requires an invitation.
 #[utoipa::path(post, path = route::USERS, operation_id = "users_register", tag = "users",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = Registration, security(("signature" = [])),
@@ -85,13 +85,14 @@ pub async fn register(
     auth::check_body(&claim, &body.0)?;
     let registration: Registration = auth::json(&body.0)?;
     check_name(&registration.name).map_err(|why| Refusal::new(ProblemCode::BadRequest, why))?;
-    // Where strangers can call, directly or through a proxy, only people with an invitation may register.
+    // If the listener is reachable from other machines, directly or through a proxy, registration requires an
+    // invitation.
     json(&node.rights.register(claim, registration, access.every_call).await?, &request)
 }
 
-/// Put other keys in the place of one's own
+/// Rotate the caller's keys
 ///
-/// Signed with the old ones.
+/// The request must be signed with the old keys.
 #[utoipa::path(post, path = route::KEYS, operation_id = "users_rotate", tag = "users",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = Rotation, security(("signature" = [])),
@@ -105,9 +106,10 @@ pub async fn rotate(
     json(&node.rights.rotate(signer, to).await?, &request)
 }
 
-/// Let somebody register, once
+/// Create a single-use invitation
 ///
-/// With a name, nobody else can use the invitation, and the answer has the line for `client join`.
+/// If a name is given, the invitation is valid only for that name, and the response includes the invitation code for
+/// `client join`.
 #[utoipa::path(post, path = route::INVITATIONS, operation_id = "users_invite", tag = "users",
     params(("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt")),
     request_body = InvitationRequest, security(("admin_token" = [])),
@@ -140,9 +142,9 @@ pub async fn invite(
     json(&Invitation { invitation: secret_text(&secret), until, line }, &request)
 }
 
-/// Expel a user
+/// Remove a user
 ///
-/// No request of that user is done any more; the name stays taken.
+/// All further requests from the user are rejected. The name remains reserved.
 #[utoipa::path(delete, path = route::USER, operation_id = "users_expel", tag = "users",
     params(
         ("user" = UserId, Path, description = "The user's id"),
@@ -160,9 +162,10 @@ pub async fn expel(
     json(&node.rights.expel(id, user).await?, &request)
 }
 
-/// Let a user have new keys
+/// Reset a user's keys
 ///
-/// Whoever has lost all keys registers the same name again within a week, and has all rights back. Everybody sees when that was.
+/// A user who has lost all keys can register the same name again within a week and regain all permissions. The time of
+/// the reset is visible to all users.
 #[utoipa::path(post, path = route::USER, operation_id = "users_reset", tag = "users",
     params(
         ("user" = UserId, Path, description = "The user's id"),

@@ -1,4 +1,4 @@
-//! Watching keys: server-sent events, one for each change, in order of their revisions.
+//! The watch endpoint: one server-sent event per key change, in revision order.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use super::error::Refusal;
 use super::openapi_errors::OfWatches;
 use crate::services::Node;
 
-/// How many watchers a node serves at a time.
+/// Maximum number of concurrent watchers per node.
 const WATCHERS: usize = 256;
 
-/// The most changes in one piece of the stream.
+/// Maximum number of changes in one chunk of the stream.
 const PIECE_CHANGES: usize = 256;
 
-/// A piece ends after the revision with which it reaches this size, in bytes. So a slow reader keeps only one piece in the connection's
-/// buffer.
+/// A chunk ends with the revision that takes it past this size, so that a slow client holds only one chunk in the
+/// connection's buffer.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// How long nothing may change before a sign of life is sent. It lets both sides notice a dead connection.
+/// Idle time after which a keep-alive comment is sent, so that both sides detect dead connections.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
-/// `Retry-After` when all places are taken, in milliseconds.
+/// `Retry-After` value when the watcher limit is reached, in milliseconds.
 const FULL_PAUSE_MS: u64 = 1000;
 
-/// Request header with the last `id` that a browser's `EventSource` has seen. The browser sends it when it connects again by itself.
+/// Header in which a browser's `EventSource` sends the last received `id` when it reconnects.
 const LAST_EVENT_ID: &str = "last-event-id";
 
-/// Bounds the number of watchers.
+/// Limits the number of concurrent watchers.
 pub struct Places(Arc<Semaphore>);
 
 impl Default for Places {
@@ -51,10 +51,10 @@ impl Default for Places {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct WatchQuery {
-    /// How the keys begin; all keys without it.
+    /// Key prefix. Default: all keys.
     #[serde(default)]
     prefix: String,
-    /// Changes after this revision; without it, those that come from now on.
+    /// Start after this revision. Default: the current revision.
     after: Option<u64>,
 }
 
@@ -62,16 +62,17 @@ struct Watcher {
     node: Arc<Node>,
     prefix: Bytes,
     seen: u64,
-    /// How often the node had failed when the stream began. Another failure ends the stream: changes that a Failed node did not send are
-    /// lost, so the watcher must ask again.
+    /// The node's failure count when the stream started. A new failure ends the stream, because changes are lost while
+    /// the node is Failed and the client must resubscribe.
     failures: u64,
     _place: OwnedSemaphorePermit,
 }
 
-/// Changes as they happen
+/// Watch for changes
 ///
-/// Server-sent events: `data` is a `Changed` as JSON; an `id` is a revision up to which everything has been told, at the beginning, with
-/// the last change of each revision, and now and then. A line that begins with a colon comes when nothing changes.
+/// Streams server-sent events. `data` is a `Changed` object in JSON. `id` is the revision up to which all changes have
+/// been delivered; it is sent at the start, with the last change of each revision, and periodically. While nothing
+/// changes, the server sends keep-alive comment lines, which start with a colon.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
     params(
         ("last-event-id" = Option<u64>, Header, description = "The last `id` of a stream that broke off: goes on behind it, whatever `after` says"),
@@ -113,14 +114,14 @@ fn events(watcher: Watcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
 }
 
 impl Watcher {
-    /// The next changes, or a sign of life. None if the stream must end.
+    /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.node.shared.failures() != self.failures {
                 return None;
             }
-            // This fails if the watcher is so slow that changes were forgotten. The stream ends, and the answer to the watcher's next
-            // request says why.
+            // Fails if the watcher lags so far that its revision was compacted. The stream then ends, and the client
+            // gets the error when it reconnects.
             let (changes, seen) = self.node.ledger.changes_after(self.seen, &self.prefix, PIECE_CHANGES).ok()?;
             if !changes.is_empty() {
                 let (piece, told) = piece(changes)?;
@@ -140,10 +141,11 @@ impl Watcher {
     }
 }
 
-/// Events for as many whole revisions as a piece holds, at least one. If there are more, also the last revision in the piece.
+/// Encodes as many complete revisions as fit in a chunk, but at least one. If changes remain, also returns the last
+/// revision encoded.
 ///
-/// Only the last change of a revision carries its number as `id`. So a watcher that loses the connection within a revision asks for all of
-/// its changes again.
+/// Only the last change of a revision carries an `id`, so a client that disconnects mid-revision receives the entire
+/// revision again.
 fn piece(changes: Vec<Change>) -> Option<(String, Option<u64>)> {
     let mut piece = String::new();
     let mut changes = changes.into_iter().peekable();

@@ -1,7 +1,8 @@
-//! The desk takes image jobs: it admits them (`core/jobs.rs`), passes them to the workers, and keeps answers for repeated requests.
+//! The image job queue: admits jobs (`crates/core/src/admission.rs`), dispatches them to the workers and caches
+//! responses for retried requests.
 //!
-//! The admission core is behind a lock. With an actor instead, each upload would cross threads twice for a few map operations. The workers'
-//! queue is unbounded, so the core also limits how many jobs wait.
+//! The admission state is behind a mutex, because an actor would cost each upload two thread switches for a few map
+//! operations. The workers' mailbox is unbounded, so admission control also bounds the queue length.
 
 use std::sync::Arc;
 
@@ -16,39 +17,39 @@ use image_cloud_image::{Limits, Task};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// How much decoding memory one permit stands for. A permit for each byte would be too many, as tokio takes their number in 32 bits.
+/// Decode memory represented by one semaphore permit. One permit per byte would overflow tokio's 32-bit permit count.
 const PERMIT_BYTES: u64 = 1024;
 
-/// A job as it arrives, before its image is read.
+/// The metadata of a job, known before its image is read.
 #[derive(Clone, Debug)]
 pub struct JobOrder {
-    /// The request id, which is the same in every attempt.
+    /// The request ID, which retries reuse.
     pub id: RequestId,
     pub work: Task,
     /// Size of the image in bytes.
     pub bytes: u64,
 }
 
-/// The answer to a [`JobOrder`].
+/// The admission result for a [`JobOrder`].
 pub enum Reservation {
-    /// The job is admitted, and its image may be read. Dropping the promise unused frees the job's place.
+    /// The job is admitted and its image may be read. Dropping the callback unused releases the job's slot.
     Admitted(Promise),
-    /// A request with this id was answered before. The answer is valid only if the new image has the same checksum.
+    /// A response for this request ID is cached. It is valid only if the new image has the same checksum.
     Repeated {
         done: Done,
-        /// CRC-32 of the image that was answered.
+        /// CRC-32 of the original request's image.
         checksum: u32,
     },
 }
 
-/// Does an admitted job, once it is called with the image.
+/// Callback that runs an admitted job on its image.
 pub type Promise = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<Done, Problem>> + Send>;
 
-/// A job whose image has arrived, for a worker.
+/// A job with its image, ready for a worker.
 #[derive(Message)]
 #[rtype(result = "Result<Done, Problem>")]
 pub struct Order {
-    /// The job's place, which is freed when the ticket is dropped.
+    /// The job's queue slot, released on drop.
     pub ticket: Ticket,
     pub work: Task,
     pub image: Bytes,
@@ -56,7 +57,7 @@ pub struct Order {
     pub permit: OwnedSemaphorePermit,
 }
 
-/// The desk of one node. Clones share it.
+/// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct Desk {
     jobs: Arc<Mutex<Jobs<Answer>>>,
@@ -68,7 +69,8 @@ pub struct Desk {
 }
 
 impl Desk {
-    /// `workers` must have been started. `decode_bytes` limits the memory of pictures that are decoded at the same time.
+    /// Creates a queue for the already running `workers`. `decode_bytes` limits the total memory of concurrently
+    /// decoded images.
     pub fn new(settings: Settings, decode_bytes: u64, limits: Limits, workers: Recipient<Order>) -> Self {
         Desk {
             jobs: Arc::new(Mutex::new(Jobs::new(settings, time::now()))),
@@ -80,19 +82,19 @@ impl Desk {
         }
     }
 
-    /// The smoothed load, the load at this moment, and the counters.
+    /// Returns the smoothed load, the instantaneous load and the counters.
     pub fn load(&self) -> (Load, Load, Counters) {
         let mut jobs = self.jobs();
         (jobs.load(time::now()), jobs.pressure(), jobs.counters())
     }
 
-    /// Admits a job, answers a repeated one, or refuses it.
+    /// Admits a job, returns the cached response for a retry, or rejects the job.
     ///
     /// # Errors
-    /// `Busy` with the time to wait.
+    /// Returns `Busy` with a retry delay if a limit is reached.
     pub async fn reserve(&self, order: JobOrder) -> Result<Reservation, Problem> {
         loop {
-            // Listen before looking, so that an end between the two is not missed.
+            // Subscribe before checking, to avoid a lost wakeup.
             let finished = self.finished.notified();
             let admission = self.jobs().offer(time::now(), order.id, order.bytes);
             match admission {
@@ -119,8 +121,8 @@ impl Desk {
                 image_cloud_image::decoded_bytes(&image, &self.limits).map_err(|error| error.problem())?
             }
         };
-        // A picture that needs more than there is for all takes all of it: it waits for the others, and they wait for it. So every picture
-        // that the limits allow gets its turn, and memory stays bounded by `decode_bytes` or by the largest of them.
+        // An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
+        // eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
         let permits = decoded.min(self.decode_bytes).div_ceil(PERMIT_BYTES) as u32;
         let permit = self.decode_memory.clone().acquire_many_owned(permits).await;
         let permit = permit.map_err(|_| Problem::new(ProblemCode::Dropped, "the node is stopping"))?;
@@ -131,10 +133,10 @@ impl Desk {
         }
     }
 
-    /// Resolves when no accepted job is left.
+    /// Resolves when no jobs are queued or running.
     pub async fn idle(&self) {
         loop {
-            // Listen before looking, so that an end between the two is not missed.
+            // Subscribe before checking, to avoid a lost wakeup.
             let finished = self.finished.notified();
             let counters = self.jobs().counters();
             if counters.queued + counters.running == 0 {
@@ -144,7 +146,7 @@ impl Desk {
         }
     }
 
-    /// Counts the memory of an answer until the returned value is dropped.
+    /// Accounts for a response's memory until the returned guard is dropped.
     pub fn sending(&self, bytes: u64) -> Leaving {
         self.jobs().begin_sending(bytes);
         Leaving { desk: self.clone(), bytes }
@@ -155,7 +157,7 @@ impl Desk {
     }
 }
 
-/// An answer that is being sent.
+/// Holds the memory reservation of an in-flight response.
 pub struct Leaving {
     desk: Desk,
     bytes: u64,
@@ -167,8 +169,8 @@ impl Drop for Leaving {
     }
 }
 
-/// The place of one admitted job. It is given back when the ticket is dropped, wherever that happens: at the end of the job, in
-/// the worker's queue, or when the client goes away.
+/// The queue slot of an admitted job. It is released on drop, whether the job completes, is discarded from the workers'
+/// queue or is abandoned by the client.
 pub struct Ticket {
     desk: Desk,
     id: RequestId,
@@ -183,14 +185,14 @@ impl Ticket {
         Ticket { desk, id: order.id, bytes: order.bytes, admitted: time::now(), started: None, answer: None }
     }
 
-    /// Notes that a worker has begun the job.
+    /// Marks the job as running.
     pub fn start(&mut self) {
         let now = time::now();
         self.started = Some(now);
         self.desk.jobs().start(now);
     }
 
-    /// Notes that the job is done, and keeps the finished image for repetitions of the request with the same original.
+    /// Marks the job as complete and caches the output for retries with the same input.
     pub fn finish(mut self, image: Bytes, work: Task, original: &[u8]) -> Done {
         let done = Done { image, took: time::now().since(self.admitted) };
         let checksum = crc32fast::hash(original);
@@ -212,7 +214,7 @@ impl Drop for Ticket {
     }
 }
 
-/// A finished image, and the request that it answers. Another request that reuses the id must not get this answer.
+/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
 #[derive(Clone)]
 struct Answer {
     done: Done,

@@ -1,4 +1,4 @@
-//! The image workers: threads of their own at low priority, so that heartbeats and Raft never wait behind a picture.
+//! Image workers. They run on dedicated low-priority threads, so that image jobs never delay heartbeats or Raft.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
@@ -17,26 +17,26 @@ use image_cloud_image::{
 use super::queue::Order;
 use crate::state::Keys;
 
-/// Keys, limits and settings that all workers share.
+/// Keys, limits and settings shared by all workers.
 pub struct Tools {
-    /// The keys under which headers are wrapped.
+    /// The cluster keys that wrap headers.
     pub keys: Arc<Keys>,
-    /// Empty until the node has learned the cluster id. Until then the workers lock no pictures.
+    /// Unset until the node learns the cluster ID. Seal jobs fail until then.
     pub cluster_id: OnceLock<ClusterId>,
-    /// The picture that a locked file shows, for example *Access Denied*.
+    /// The image that a sealed file displays, e.g. *Access Denied*.
     pub cover: Cover,
     pub limits: Limits,
-    /// The least time that a job takes. Shorter ones sleep, to simulate slower work.
+    /// Minimum duration of a job. Faster jobs sleep to simulate heavier work.
     pub simulated_delay: Duration,
 }
 
-/// One worker thread.
+/// An actor that processes image jobs on its own thread.
 pub struct Worker {
     tools: Arc<Tools>,
     scratch: Scratch,
 }
 
-/// Starts `count` workers behind one address. Their queue is unbounded, so the desk limits how many jobs wait in it.
+/// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
 pub fn start_workers(count: u32, tools: &Arc<Tools>) -> Addr<Worker> {
     let tools = Arc::clone(tools);
     SyncArbiter::start(count as usize, move || Worker { tools: Arc::clone(&tools), scratch: Scratch::default() })
@@ -57,7 +57,7 @@ impl Handler<Order> for Worker {
         let Order { mut ticket, work, image, permit } = order;
         ticket.start();
         let started = time::now();
-        // If a decoder panics on a hostile file, only that request fails.
+        // If a decoder panics on a malicious file, only that request fails.
         let result = catch_unwind(AssertUnwindSafe(|| self.perform(&work, &image)));
         drop(permit);
         let finished = result.unwrap_or_else(|_| {
@@ -100,7 +100,7 @@ impl Worker {
     }
 }
 
-/// Cryptographically secure random bytes.
+/// Returns cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N], Problem> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);

@@ -1,5 +1,7 @@
-//! The latest changes of the ledger, for clients that watch it. The list is not part of the replicated state: it starts empty when the node
-//! restarts or installs a snapshot. A watcher that asks for older changes is told that they are gone.
+//! A bounded buffer of recent ledger changes, for watchers.
+//!
+//! It is not part of the replicated state, and starts empty after a restart or snapshot installation. Requests for
+//! older changes fail with [`Forgotten`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,22 +11,22 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// How many changes are kept. The changes of an entry are added before old ones are dropped, so the list is longer for a moment. For an
-/// ordinary entry it still fits the 8,192 places to which its buffer grows.
+/// Maximum number of retained changes. An entry's changes are added before old ones are evicted, so the buffer briefly
+/// exceeds this. For a typical entry, it still fits in a capacity of 8,192.
 const CHANGES_LIMIT: usize = 7_000;
 
-/// How many bytes the keys and values of the kept changes may have: 16 MiB.
+/// Maximum total size of the retained keys and values: 16 MiB.
 const BYTES_LIMIT: usize = 16 << 20;
 
-/// Some of the requested changes are no longer kept.
+/// Some of the requested changes have been evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("only the changes after revision {after} are kept: read the present state, and watch from there")]
 pub struct Forgotten {
-    /// All changes after this revision are kept. Those of this revision or earlier ones may be missing.
+    /// All changes after this revision are retained. Changes at or before it may be missing.
     pub after: u64,
 }
 
-/// The list of the latest changes. Clones share it.
+/// The buffer of recent changes. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Feed {
     kept: Arc<Mutex<RecentChanges>>,
@@ -35,12 +37,12 @@ pub(crate) struct Feed {
 struct RecentChanges {
     changes: VecDeque<Change>,
     bytes: usize,
-    /// All changes after this revision are in the list.
+    /// The buffer holds all changes after this revision.
     complete_after: u64,
 }
 
 impl Feed {
-    /// Starts an empty list for a ledger that is at `revision`.
+    /// Creates an empty feed for a ledger at `revision`.
     pub fn new(revision: u64) -> Feed {
         let kept = RecentChanges { complete_after: revision, ..RecentChanges::default() };
         Feed { kept: Arc::new(Mutex::new(kept)), revision: Arc::new(watch::Sender::new(revision)) }
@@ -50,7 +52,7 @@ impl Feed {
         self.kept.lock()
     }
 
-    /// Adds the changes of one log entry, in the order of their revisions, and wakes the watchers.
+    /// Appends the changes of one log entry, in revision order, and wakes the watchers.
     pub fn push(&self, changes: Vec<Change>) {
         let Some(revision) = changes.last().map(|change| change.revision()) else { return };
         let mut kept = self.kept();
@@ -58,7 +60,7 @@ impl Feed {
             kept.bytes += change.size_bytes();
             kept.changes.push_back(change);
         }
-        // Drop all changes of a revision together: a watcher must not take half of a batch for all of it.
+        // Evict whole revisions, so that a watcher never mistakes a partial batch for a complete one.
         while kept.changes.len() > CHANGES_LIMIT || kept.bytes > BYTES_LIMIT {
             let Some(oldest) = kept.changes.front().map(|change| change.revision()) else { break };
             while kept.changes.front().is_some_and(|change| change.revision() == oldest) {
@@ -71,14 +73,14 @@ impl Feed {
         self.revision.send_replace(revision);
     }
 
-    /// Empties the list: a snapshot has replaced the ledger, which is at `revision` now.
+    /// Clears the feed after a snapshot has replaced the ledger, which is now at `revision`.
     pub fn restart(&self, revision: u64) {
         *self.kept() = RecentChanges { complete_after: revision, ..RecentChanges::default() };
         self.revision.send_replace(revision);
     }
 
-    /// Returns the changes after `revision` whose keys begin with `prefix`, and the revision up to which the answer is complete. Stops
-    /// after `limit` changes, but never within a revision.
+    /// Returns the changes after `revision` whose keys start with `prefix`, and the revision up to which the result is
+    /// complete. Stops after `limit` changes, but only at a revision boundary.
     pub fn after(&self, revision: u64, prefix: &[u8], limit: usize) -> Result<(Vec<Change>, u64), Forgotten> {
         let kept = self.kept();
         if revision < kept.complete_after {
@@ -99,7 +101,7 @@ impl Feed {
         Ok((found, seen))
     }
 
-    /// The revision of the latest change. Its receiver wakes at each new one.
+    /// Subscribes to the revision of the latest change.
     pub fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }

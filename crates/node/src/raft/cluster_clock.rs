@@ -1,4 +1,5 @@
-//! The date, by the clocks of a majority of the members. A leader writes it into log entries; every node checks signatures against it.
+//! Cluster time, derived from the clocks of a majority of the members. The leader timestamps log entries with it, and
+//! every node checks signatures against it.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use image_cloud_core::membership::Membership;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-/// The readings of the members' clocks that this node has heard. Clones share them.
+/// The clock readings that this node has received from the members. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct ClusterClock {
     me: MemberId,
@@ -24,13 +25,13 @@ impl ClusterClock {
         ClusterClock { me, memberships, clocks: Arc::default() }
     }
 
-    /// Takes note that the clock of `member` showed the date `shown`, at the moment `at` of this node's monotonic clock.
+    /// Records that `member`'s wall clock read `shown` at local monotonic time `at`.
     pub fn hear(&self, member: MemberId, shown: Date, at: Moment) {
         self.clocks().hear(member, shown, at);
     }
 
-    /// The present date, or `None` until a majority's clocks were heard. `ledger` is the date of the last entry applied. See
-    /// [`MajorityClock::date`].
+    /// Returns the cluster time, or `None` until a majority has reported its clocks. `ledger` is the timestamp of the
+    /// last applied entry. See [`MajorityClock::date`].
     pub fn date(&self, ledger: Date) -> Option<Date> {
         let (now, membership) = (time::now(), self.memberships.borrow());
         let mut clocks = self.clocks();
@@ -38,7 +39,7 @@ impl ClusterClock {
         clocks.date(now, &membership.voters, ledger)
     }
 
-    /// The members whose clocks have been far from the date for a while. Empty while the date is unknown.
+    /// Returns the members whose clocks are persistently skewed. Empty while the cluster time is unknown.
     pub fn wrong(&self, ledger: Date) -> Vec<WrongClock> {
         let date = self.date(ledger);
         date.map_or_else(Vec::new, |date| self.clocks().wrong(time::now(), date))

@@ -1,8 +1,8 @@
-//! Keeps the log short: has Raft make a snapshot when the log is too long or the last snapshot too old, and then purges the log behind it.
-//! `core::compaction` decides when.
+//! Log compaction: triggers a snapshot when the log is too large or the last snapshot too old, then purges the entries
+//! that it covers. `core::compaction` holds the policy.
 //!
-//! The disk space of a node is bounded. It holds the log up to the size that triggers a snapshot, what is written while the snapshot is
-//! made, and two snapshots, because the next one is written beside the last.
+//! This bounds a node's disk usage to the log size that triggers a snapshot, the entries written while the snapshot is
+//! built, and two snapshots, because the new one is written before the old one is removed.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::raft::group::Group;
 use crate::raft::log_store::{LogBytes, LogDisk};
 use crate::raft::types::{Tokio, position};
 
-/// How often the size of the log is checked. A log that grows by 100 MiB a second exceeds its limit by 5 MiB at most.
+/// Interval between log size checks. A log growing at 100 MiB/s overshoots its limit by at most 5 MiB.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 impl From<&RaftSettings> for Limits {
@@ -31,8 +31,8 @@ impl From<&RaftSettings> for Limits {
     }
 }
 
-/// Makes snapshots and purges the log until the log is closed or Raft has stopped. About `keep_bytes` of the log stay although a snapshot
-/// covers them, for followers that lag.
+/// Triggers snapshots and purges the log until the log is closed or Raft stops. About `keep_bytes` of snapshotted
+/// entries are retained for lagging followers.
 pub(crate) async fn compact(group: Group<Tokio>, disk: LogDisk, limits: Limits, keep_bytes: u64) {
     let measure = || {
         let LogBytes { held, written } = disk.bytes()?;

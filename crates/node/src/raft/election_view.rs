@@ -1,4 +1,4 @@
-//! Raft as the election core sees it.
+//! Converts openraft's metrics into the view that the election core uses.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ use crate::raft::group::Group;
 use crate::raft::types::{Types, position};
 
 impl<R: AsyncRuntime> Group<R> {
-    /// Raft's present state, as the election sees it.
+    /// Returns the current Raft state for the election core.
     pub fn view(&self) -> RaftView {
-        // Clone the library's values at once, because Raft waits while they are borrowed.
+        // Clone the values immediately, because borrowing them blocks Raft.
         let term = self.raft().metrics().borrow_watched().current_term;
         let data = self.raft().data_metrics().borrow_watched().clone();
         let server = self.raft().server_metrics().borrow_watched().clone();
@@ -22,7 +22,6 @@ impl<R: AsyncRuntime> Group<R> {
     }
 }
 
-/// Translates the library's metrics.
 fn translate<R: AsyncRuntime>(
     group: &Group<R>,
     term: Term,
@@ -31,11 +30,12 @@ fn translate<R: AsyncRuntime>(
 ) -> RaftView {
     let voters: Vec<_> = server.membership_config.voter_ids().collect();
     let leads = server.state == ServerState::Leader && server.vote.is_committed();
-    // `server.vote` is the vote that is on disk, and `term` may be ahead of it. A leader that was restarted still holds the vote that
-    // confirmed it, but does not lead.
+    // `server.vote` is the persisted vote, and `term` may be ahead of it. A restarted leader still has its committed
+    // vote but is no longer the leader.
     let confirmed = server.vote.is_committed() && server.vote.leader_id().term == term.0;
-    // A view names nodes, not incarnations. So it never names another incarnation of this node as leader: nobody could tell the two apart.
-    // While that one leads, this one is a learner at most, and a learner needs no leader's name.
+    // Views identify nodes, not incarnations, so reporting another incarnation of this node as leader would be
+    // ambiguous. While that incarnation is the leader, this one is at most a learner and does not need to know the
+    // leader.
     let has_own_name = |leader: MemberId| leader.node == server.id.node;
     let leader = Some(server.vote.leader_id().voted_for)
         .filter(|leader| confirmed && (!has_own_name(*leader) || (*leader == server.id && leads)));

@@ -1,5 +1,5 @@
-//! What an entry of the log does, in words for people. Which users and pictures it is about stays hidden: only they themselves may know, and
-//! whoever reads the log need not be one of them.
+//! Human-readable descriptions of log entries. Users and images are redacted, because readers of the log are not
+//! necessarily authorized to see them.
 
 use image_cloud_base::protocol::inbox::LetterAction;
 use image_cloud_base::protocol::ledger::{Expectation, KvOperation, Request, Write};
@@ -11,13 +11,13 @@ use image_cloud_base::units::format::listed;
 
 use crate::raft::types::{Command, Entry, Payload, position};
 
-/// The most letters of a key or value that are shown.
+/// Maximum number of characters shown of a key or value.
 const SHOWN: usize = 32;
 
-/// The most changes of one entry that are shown.
+/// Maximum number of changes listed per entry.
 const CHANGES: usize = 5;
 
-/// Describes an entry. An entry that only lets the ledger's time go on is `None`, unless `all` are asked for.
+/// Describes an entry. Returns `None` for an entry that only advances ledger time, unless `all` is set.
 pub fn described(entry: &Entry, all: bool) -> Option<LogEntry> {
     let place = position(Some(entry.log_id));
     let does = match &entry.payload {
@@ -67,7 +67,7 @@ fn of_write(write: &Write) -> String {
     text.to_owned()
 }
 
-/// Joins the first changes, and counts the others.
+/// Joins the first few changes and appends the count of the rest.
 fn few(mut changes: impl ExactSizeIterator<Item = String>, separator: &str) -> String {
     let more = changes.len().saturating_sub(CHANGES);
     let first = changes.by_ref().take(CHANGES).collect::<Vec<_>>().join(separator);
@@ -94,8 +94,8 @@ fn of_operation(operation: &KvOperation) -> String {
     }
 }
 
-/// The beginning of a key or value, in quotes if it is more than a word. Characters that nobody sees are escaped: they could move the text
-/// around them, or change the terminal.
+/// Formats a truncated key or value, quoted unless it is a single word. Invisible characters are escaped, because they
+/// could reorder the surrounding text or control the terminal.
 fn shown(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * SHOWN)]);
     let is_unseen = |letter: char| {

@@ -1,4 +1,4 @@
-//! The errors of Raft.
+//! Error types of the Raft layer.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use image_cloud_base::protocol::codec::CodecError;
 use image_cloud_base::protocol::status::Leadership;
 use thiserror::Error;
 
-/// Why Raft cannot run, or runs no longer.
+/// A fatal error that prevents Raft from starting or stops it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RaftError {
     #[error("node {node}: cannot {what} {path}: {error}")]
@@ -20,15 +20,16 @@ pub enum RaftError {
     Corrupt { node: MemberId, path: PathBuf, error: String },
     #[error("node {node}: the timing of Raft is impossible: {error}")]
     Settings { node: MemberId, error: String },
-    /// The disk failed while Raft ran: it is full or read-only, or a sync failed. A failed sync is not repeated. The node must end.
+    /// The disk failed at run time: it is full or read-only, or an fsync failed. A failed fsync is never retried. The
+    /// node must exit.
     #[error("node {node}: its disk has failed ({error}): make space or mend it, then start the node again")]
     Disk { node: MemberId, error: String },
-    /// Raft stopped because of a bug. The node must end. Writes that it acknowledged are safe on the other nodes.
+    /// Raft stopped because of a bug. The node must exit. Writes that it acknowledged are safe on the other nodes.
     #[error("node {node}: raft has stopped: {error}")]
     Stopped { node: MemberId, error: String },
 }
 
-/// Why a campaign did not begin: Raft could not be asked to confirm this node as leader, or refused at once.
+/// Failure to start a campaign: Raft was unavailable or rejected the request immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CampaignError {
     #[error("raft did not answer within {} ms", .0.as_millis())]
@@ -37,7 +38,7 @@ pub enum CampaignError {
     Stopped(#[from] RaftError),
     #[error("an agreed death must name the leadership that was found vacant")]
     NoVacancy,
-    /// The nodes agreed on the death of an earlier leader: there is a later term or another leader by now.
+    /// The confirmed failure is outdated: there is already a later term or a different leader.
     #[error("the agreement was about node {} in term {}, this node has seen term {latest}", .vacancy.node, .vacancy.term)]
     Moved { vacancy: Leadership, latest: Term },
     #[error("to initialise, name the members")]
@@ -50,7 +51,7 @@ pub enum CampaignError {
     Refused(String),
 }
 
-/// Why leadership was not handed over.
+/// Failure to start a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum HandOverError {
     #[error("raft did not answer within {} ms", .0.as_millis())]
@@ -61,18 +62,18 @@ pub enum HandOverError {
     NotLeader,
     #[error("node {to} is not another voter")]
     NotAVoter { to: MemberId },
-    /// The other node is down or far behind. If it led, the cluster could take no writes.
+    /// The target is down or far behind. As leader, it could not accept writes.
     #[error("node {to} is not ready to lead: {why}")]
     NotReady { to: MemberId, why: String },
 }
 
-/// Why the state was not hashed.
+/// Failure to hash the state.
 #[derive(Debug, Error)]
 pub enum HashError {
-    /// Another hash is being computed. There is only one at a time, because each keeps a core busy.
+    /// Another hash is in progress. Only one runs at a time, because each occupies a CPU core.
     #[error("the state is being hashed for somebody else: try again")]
     Busy,
-    /// The state could not be encoded, which is a bug.
+    /// The state could not be encoded, which indicates a bug.
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
@@ -84,31 +85,32 @@ fn full(limit: u64) -> String {
     }
 }
 
-/// Why a command is not known to be committed.
+/// A proposed command was rejected, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// Another node leads, or nobody. The command was not taken.
+    /// This node is not the leader. The command was not accepted.
     #[error("{}", .leader.map_or_else(|| "no node leads now".to_owned(), |leader| format!("node {leader} leads")))]
     NotLeader {
         /// The leader, if known.
         leader: Option<MemberId>,
     },
-    /// No majority answers. The command was not taken.
+    /// No quorum is reachable. The command was not accepted.
     #[error("no quorum: no majority of the nodes answers")]
     NoQuorum,
-    /// Too many writes wait already. The command was not taken.
+    /// Too many writes are pending. The command was not accepted.
     #[error("too many writes wait already")]
     Overloaded,
-    /// The ledger holds as much as it may. The command was not taken.
+    /// The ledger or the disk is full. The command was not accepted.
     #[error("{}", full(*.limit))]
     Full {
-        /// How much it may hold, in bytes; 0 if it is the disk that is full.
+        /// The ledger's size limit in bytes, or 0 if the disk is full.
         limit: u64,
     },
-    /// The command was forwarded to a leader that was lost or replaced before it answered. The command may be committed all the same.
+    /// The command was forwarded, but the leader failed or was replaced before it responded. The command may still be
+    /// committed.
     #[error("its leader was lost before it answered")]
     LeaderLost,
-    /// The command may or may not be committed later: repeat it with the same request id.
+    /// The command may or may not be committed. Retry it with the same request ID.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
     /// Raft has stopped.

@@ -1,5 +1,7 @@
-//! Forwards requests to the leader, so that a client may ask any node. The leader orders writes, and tells how many entries a member must
-//! have applied before it answers a read. The node that the client asked checks signatures and puts answers together.
+//! Forwards requests to the leader, so that clients can use any node.
+//!
+//! The leader orders writes and provides the read index for reads. The node that received the request verifies
+//! signatures and builds the response.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +18,7 @@ use crate::raft::group::ANSWER_LIMIT;
 use crate::raft::messages::{Request, Response};
 use crate::raft::network::{self, CallError};
 
-/// Carries out a write here if this node leads, and otherwise forwards it to the leader.
+/// Commits a write locally if this node is the leader, and otherwise forwards it to the leader.
 pub(super) async fn write(node: &RaftNode, write: Write) -> Result<Written, ProposeError> {
     let group = &node.group;
     let leader = match group.must_lead() {
@@ -32,7 +34,7 @@ pub(super) async fn write(node: &RaftNode, write: Write) -> Result<Written, Prop
     }
 }
 
-/// Waits until this node has applied everything that was committed before the call.
+/// Waits until this node has applied all entries committed before the call.
 pub(super) async fn read_barrier(node: &RaftNode) -> Result<(), ProposeError> {
     let group = &node.group;
     let leader = match group.must_lead() {
@@ -41,12 +43,12 @@ pub(super) async fn read_barrier(node: &RaftNode) -> Result<(), ProposeError> {
     };
     match call(node, leader, Request::ReadIndex).await {
         Ok(Ok(Response::ReadIndex(entries))) => group.wait_until_applied(entries?).await,
-        // The question changes nothing, so the caller may repeat it at the next leader.
+        // ReadIndex has no side effects, so the caller can retry on the next leader.
         _ => Err(ProposeError::NotLeader { leader: None }),
     }
 }
 
-/// Sends a request to the leader. Gives up when another node leads, because the old leader may hang.
+/// Sends a request to the leader. Aborts on a leader change, because the old leader may be unresponsive.
 async fn call(
     node: &RaftNode,
     leader: MemberId,
@@ -62,7 +64,7 @@ async fn call(
     }
 }
 
-/// As leader: carries out a write that another member has forwarded.
+/// Handles a write that another member forwarded to this leader.
 pub(super) fn take(node: &RaftNode, write: Write) -> BoxFuture<'static, Result<Written, NotWritten>> {
     let node = node.clone();
     async move { write_here(&node, write).await.map_err(NotWritten::from) }.boxed()

@@ -1,4 +1,4 @@
-//! The leader's reply to a write that another member forwarded, in the form in which it is sent.
+//! Wire format of the leader's response to a forwarded write.
 
 use image_cloud_base::protocol::ledger::Answer;
 use image_cloud_base::protocol::user::UserKeys;
@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::error::ProposeError;
 
-/// The answer to a write, and the keys that the calling user had when it was applied, or later ones. What the answer holds for the user is
-/// sealed to these keys and no others.
+/// The result of a write, with the caller's keys as of the time it was applied or later. Secrets in the result are
+/// sealed only to these keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     pub answer: Answer,
@@ -15,14 +15,14 @@ pub struct Written {
     pub keys: Option<UserKeys>,
 }
 
-/// Why the leader did not carry out a write: a [`ProposeError`] in the form in which it is sent.
+/// Wire format of a [`ProposeError`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotWritten {
-    /// Another node leads, or none does.
+    /// The receiver is not the leader.
     NotLeader,
-    /// No majority answers.
+    /// The leader cannot reach a quorum.
     NoQuorum,
-    /// Too many writes wait already.
+    /// The write queue is full.
     Overloaded,
     /// The ledger has reached its size limit.
     Full {
@@ -49,7 +49,7 @@ impl From<ProposeError> for NotWritten {
 impl From<NotWritten> for ProposeError {
     fn from(error: NotWritten) -> ProposeError {
         match error {
-            // The reply does not say which node leads now.
+            // The response carries no leader hint.
             NotWritten::NotLeader => ProposeError::NotLeader { leader: None },
             NotWritten::NoQuorum => ProposeError::NoQuorum,
             NotWritten::Overloaded => ProposeError::Overloaded,

@@ -1,5 +1,5 @@
-//! One node's part in the Raft group: how it campaigns, hands over the lead, proposes commands and answers the other members. Runs on any
-//! async runtime.
+//! This node's Raft instance: campaigns, leadership transfer, proposals and RPC handling. Generic over the async
+//! runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -40,32 +40,32 @@ use crate::raft::types::{Command, Snapshot, SnapshotMeta, Types, Vote, position}
 use crate::raft::vote_tracker::Ballot;
 use crate::raft::{Applied, RaftSettings};
 
-/// The longest time that an election waits for this node's own Raft. One call that hangs must not hold up the next round.
+/// Timeout for election-related calls to the local Raft instance, so that one stuck call cannot block the next round.
 pub const ELECTION_WAIT: Duration = Duration::from_millis(100);
 
-/// How long another member, near or far, may take to say where its log ends. A hand-over needs this answer, and must still finish within
-/// its own limit of 800 ms.
+/// Timeout for a peer, at any distance, to report its last log position. A leadership transfer needs this response and
+/// must still finish within its own 800 ms limit.
 pub const ANSWER_WAIT: Duration = Duration::from_millis(600);
 
-/// How long a caller waits at most for a write or a read, at whichever node it asks: for the leader, for a majority, and for the next
-/// leader together. After that the outcome of a write counts as unknown.
+/// End-to-end timeout for a write or read on any node, including waits for the leader, a quorum and a leader change.
+/// After it, a write's outcome is unknown.
 pub const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// The outcome of a write that was not answered within that time.
+/// Returns the error for a write that exceeded `ANSWER_LIMIT`.
 pub fn no_answer_in_time() -> ProposeError {
     ProposeError::Unknown(format!("no answer within {} s", ANSWER_LIMIT.as_secs()))
 }
 
-/// How long a majority may take to confirm that this node still leads, before a read fails.
+/// Timeout for a quorum to confirm leadership during a read.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
-/// How long [`Group::loses_entries_to`] reports a link that lost entries.
+/// How long [`Group::loses_entries_to`] keeps reporting a link that lost entries.
 const LOSS_REPORTED_FOR: Duration = Duration::from_secs(30);
 
-/// The largest snapshot that this node accepts from a leader, in bytes.
+/// Maximum size of a snapshot accepted from a leader.
 const SNAPSHOT_LIMIT_BYTES: u64 = codec::SNAPSHOT_LIMIT_BYTES as u64;
 
-/// A node's part in the group. Clones share it.
+/// A handle to this node's Raft instance. Clones share the same state.
 pub struct Group<R: AsyncRuntime> {
     raft: Raft<Types<R>, Machine>,
     me: MemberId,
@@ -75,10 +75,10 @@ pub struct Group<R: AsyncRuntime> {
     is_silent: Arc<AtomicBool>,
     round_trip_micros: Arc<AtomicU64>,
     ways: LinkHealths,
-    /// How long a leader counts as present after it was last heard, or after a majority last acknowledged it.
+    /// How long a leader is considered live after its last message or its last quorum acknowledgment.
     leader_known: Duration,
     incoming: Arc<Mutex<Option<Incoming>>>,
-    /// The leader whose append or snapshot this node accepted last.
+    /// The leader that sent the most recently accepted append or snapshot.
     heard: Arc<Mutex<Option<Heard<R>>>>,
     lead_checks: LeadChecks,
 }
@@ -102,15 +102,15 @@ impl<R: AsyncRuntime> Clone for Group<R> {
     }
 }
 
-/// The leader whose append or snapshot was accepted, and when. The time is kept on two clocks: Raft's own, which a simulation controls, and
-/// the node's.
+/// The sender and time of the last accepted append or snapshot. The time is recorded on two clocks: Raft's, which a
+/// simulation can control, and the node's.
 struct Heard<R: AsyncRuntime> {
     leader: MemberId,
     at: InstantOf<Types<R>>,
     moment: Moment,
 }
 
-/// A snapshot of which some chunks have arrived.
+/// A snapshot that is still being received.
 struct Incoming {
     vote: Vote,
     meta: SnapshotMeta,
@@ -118,10 +118,11 @@ struct Incoming {
 }
 
 impl<R: AsyncRuntime> Group<R> {
-    /// Starts Raft over the given storage. `snapshots` says when the library itself makes one: in a node `raft/compaction.rs` decides.
+    /// Starts Raft on the given storage. `snapshots` is openraft's own snapshot policy; on a real node,
+    /// `raft/compaction.rs` triggers snapshots instead.
     ///
     /// # Errors
-    /// [`RaftError::Settings`], [`RaftError::Stopped`].
+    /// Returns [`RaftError::Settings`] for invalid timings, and [`RaftError::Stopped`] if openraft fails to start.
     pub async fn start<L: RaftLogStorage<Types<R>>>(
         settings: &RaftSettings,
         snapshots: SnapshotPolicy,
@@ -161,7 +162,7 @@ impl<R: AsyncRuntime> Group<R> {
         })
     }
 
-    /// The Raft library's own handle, for views and tests.
+    /// Returns the underlying openraft handle, for views and tests.
     pub fn raft(&self) -> &Raft<Types<R>, Machine> {
         &self.raft
     }
@@ -170,7 +171,7 @@ impl<R: AsyncRuntime> Group<R> {
         self.me
     }
 
-    /// The state machine, with the state as applied so far.
+    /// Returns the state machine.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
@@ -179,29 +180,29 @@ impl<R: AsyncRuntime> Group<R> {
         self.transport.as_ref()
     }
 
-    /// As leader: stops sending appends, heartbeats included, or starts again. Otherwise a leader that hears no majority would keep the
-    /// followers that still hear it from electing another leader. Votes and questions are still answered.
+    /// Pauses or resumes the leader's appends, including heartbeats. Otherwise, a leader without a quorum would prevent
+    /// the followers that it can still reach from electing a new one. Votes and queries are still served.
     pub fn set_silent(&self, is_silent: bool) {
         self.is_silent.store(is_silent, Ordering::Relaxed);
     }
 
-    /// As leader: how long the last answer to a heartbeat took.
+    /// Returns the round-trip time of the last heartbeat that this node sent as leader.
     pub fn round_trip(&self) -> Duration {
         Duration::from_micros(self.round_trip_micros.load(Ordering::Relaxed))
     }
 
-    /// Whether entries that this node sent to `member` as leader got lost in the last 30 seconds, while heartbeats arrived. It may have
-    /// lost the lead since.
+    /// Whether entries that this node sent to `member` were lost in the last 30 seconds although heartbeats arrived.
+    /// This node may no longer be the leader.
     pub fn loses_entries_to(&self, member: MemberId) -> bool {
         let ways = self.ways.lock();
         let lost = ways.get(&member).and_then(|way| way.lost_entries);
         lost.is_some_and(|at| time::now().since(at) < LOSS_REPORTED_FOR)
     }
 
-    /// Returns the latest term that this node knows, and where its log ends.
+    /// Returns this node's current term and last log position.
     ///
     /// # Errors
-    /// If Raft has ended.
+    /// Fails if Raft has stopped.
     pub async fn log_end(&self) -> Result<(Term, LogPosition), Fatal<Types<R>>> {
         let end = |state: &openraft::RaftState<Types<R>>| {
             (Term(state.vote_ref().leader_id().term), position(state.log_ids.last().copied()))
@@ -213,16 +214,13 @@ impl<R: AsyncRuntime> Group<R> {
         &self.ballot
     }
 
-    /// When this node last accepted an append, a heartbeat or a snapshot from a leader.
+    /// Returns the time at which this node last accepted an append, heartbeat or snapshot from a leader.
     pub fn last_append(&self) -> Option<Moment> {
         self.heard().as_ref().map(|heard| heard.moment)
     }
 
-    /// Starts a new cluster: writes the first log entry, with these members and their places. Two nodes that both do so with the same
-    /// members do no harm.
-    ///
-    /// # Errors
-    /// [`CampaignError`].
+    /// Bootstraps a cluster by writing the first log entry with these members and their addresses. Several nodes can
+    /// safely do so with the same members.
     pub async fn initialise(&self, members: BTreeMap<MemberId, Place>) -> Result<(), CampaignError> {
         if members.is_empty() {
             return Err(CampaignError::NoMembers);
@@ -237,14 +235,11 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Asks the voters to make this node leader. `Ok` only says that the campaign has begun; a success shows in the views.
+    /// Starts a campaign for leadership. `Ok` means only that it has started; the result appears in the views.
     ///
-    /// [`Campaign::AgreedDeath`] needs `vacancy`, the leadership that a majority found gone. This node then campaigns as if that leader had
-    /// handed over to it: the voters need not wait for the leader's lease to run out. They still vote once per term and still compare the
-    /// logs.
-    ///
-    /// # Errors
-    /// [`CampaignError`].
+    /// [`Campaign::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node then
+    /// campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease to
+    /// expire. They still vote at most once per term and compare logs.
     pub async fn campaign(&self, campaign: Campaign, vacancy: Option<Leadership>) -> Result<(), CampaignError> {
         match campaign {
             Campaign::Initialise => Err(CampaignError::NoMembers),
@@ -261,15 +256,16 @@ impl<R: AsyncRuntime> Group<R> {
         if latest != vacancy.term || other_leader {
             return Err(CampaignError::Moved { vacancy, latest });
         }
-        // The library compares the vote again when it handles the request, so a term that begins meanwhile stops this campaign. The request
-        // names no log position: this node can only stand with the log that it has, and the voters compare it. If it named one, the library
-        // would wait for an append of the old leader, which never comes if that leader died after its first heartbeat.
+        // openraft rechecks the vote when it handles the request, so a concurrent new term aborts this campaign. The
+        // request has no log position: the node can campaign only with the log that it has, which the voters compare.
+        // With a position, openraft would wait for an append from the old leader, which never arrives if that leader
+        // failed right after its first heartbeat.
         let request = TransferLeaderRequest::new(vote, self.me, None);
         match within::<R, _>(self.raft.handle_transfer_leader(request)).await? {
             Ok(Ok(())) => Ok(()),
-            // This node led, and was restarted. The library considers its lead over, but the vote in its log still says that it leads; in
-            // this state the library refuses every hand-over. An ordinary campaign works if all nodes were restarted, because then no voter
-            // is bound by a lease.
+            // This node was the leader before a restart. openraft has stepped down, but the persisted vote still marks
+            // the node as leader, and in that state openraft rejects every transfer. A regular campaign works if all
+            // nodes restarted, because no voter is then bound by a lease.
             Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
                 if expected.leader_id() == actual.leader_id() =>
             {
@@ -280,10 +276,11 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Campaigns with a pre-vote. Without it a node that cannot win would depose a healthy leader by its higher term.
+    /// Campaigns with a pre-vote, so that a node that cannot win does not depose a healthy leader with a higher term.
     ///
-    /// Does nothing while this node's own vote requests may still be answered. Voters grant a pre-vote immediately but must sync a vote, so on a
-    /// slow disk each repeated pre-vote would start a new term and discard the votes for the previous one.
+    /// Does nothing while this node's vote requests are outstanding. Voters grant a pre-vote immediately but must fsync
+    /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
+    /// one.
     async fn ask_for_votes(&self) -> Result<(), CampaignError> {
         // openraft gives a vote request three quarters of the shortest election timeout.
         let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
@@ -297,12 +294,14 @@ impl<R: AsyncRuntime> Group<R> {
         within::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.stopped(&fatal).into())
     }
 
-    /// As leader: hands over the lead to a voter that answers now and has the log, except for entries still on their way. Whether it worked
-    /// shows in the views. If the target dies at this very moment, this node stays a leader that refuses writes until another node
+    /// Transfers leadership to a voter that is reachable and caught up, apart from in-flight entries. The result
+    /// appears in the views.
+    ///
+    /// If the target fails during the transfer, this node remains the leader but rejects writes until another node
     /// campaigns.
     ///
     /// # Errors
-    /// [`HandOverError`]: nothing was begun.
+    /// On error, no transfer was started.
     pub async fn hand_over(&self, to: MemberId) -> Result<(), HandOverError> {
         let state = self.raft.with_raft_state(|state| {
             let voters = state.membership_state.effective().voter_ids().collect::<BTreeSet<_>>();
@@ -318,11 +317,11 @@ impl<R: AsyncRuntime> Group<R> {
         if to == self.me || !voters.contains(&to) {
             return Err(HandOverError::NotAVoter { to });
         }
-        // Ask first: for a target that is down, the library would wait for ever and refuse every write meanwhile.
+        // Probe the target first: if it is down, openraft would wait forever and reject all writes meanwhile.
         let not_ready = |why: String| HandOverError::NotReady { to, why };
         let (their_term, their_log) = self.position_of(to).await.map_err(not_ready)?;
         let own_log = position(last_log);
-        // The target waits for the missing entries before it campaigns, at most for the shortest election timeout.
+        // The target waits for the missing entries before it campaigns, for at most the minimum election timeout.
         let is_close = their_log.length + NEARLY_CAUGHT_UP >= own_log.length;
         if their_term != term || !is_close {
             let have = format!("its log ends at {their_log} in term {their_term}");
@@ -330,16 +329,16 @@ impl<R: AsyncRuntime> Group<R> {
         }
         match within::<R, _>(self.raft.trigger().transfer_leader(to)).await {
             Ok(asked) => asked.map_err(|fatal| self.stopped(&fatal).into()),
-            // The hand-over may have begun or not. The views will tell.
+            // The transfer may or may not have started. The result appears in the views.
             Err(Hung) => Ok(()),
         }
     }
 
-    /// As leader whose entries do not arrive: asks the voter `to` to campaign at once, with the log that it has. The other voters need not
-    /// wait for this leader's lease to run out. Entries that no majority has confirmed are lost.
+    /// Asks voter `to` to campaign immediately with its current log. Used when this leader cannot replicate entries.
+    /// The other voters need not wait for the leader lease to expire. Uncommitted entries are lost.
     ///
     /// # Errors
-    /// [`HandOverError`]: nothing was begun.
+    /// On error, no transfer was started.
     pub async fn hand_over_without_entries(&self, to: MemberId) -> Result<(), HandOverError> {
         let state = self.raft.with_raft_state(|state| (state.server_state, *state.vote_ref()));
         let state = within::<R, _>(state).await.map_err(|Hung| HandOverError::Hung(ELECTION_WAIT))?;
@@ -356,8 +355,8 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Returns those of `members` that answer now, including this node. Asks each of them, because a node that died a moment ago still
-    /// looks alive by its last heartbeat.
+    /// Returns the reachable subset of `members`, including this node. Probes each one, because a node that just failed
+    /// still has a recent heartbeat.
     pub async fn answering(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let ask = |member: MemberId| async move {
             let answers = member == self.me || self.position_of(member).await.is_ok();
@@ -375,36 +374,33 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Turns Raft's native elections (randomised timeouts, with pre-vote) on or off.
+    /// Enables or disables Raft's native elections (randomized timeouts with pre-vote).
     pub fn set_native_elections(&self, enabled: bool) {
         self.raft.runtime_config().elect(enabled);
     }
 
-    /// Fails unless this node leads, according to Raft's latest metrics.
+    /// Checks that this node is the leader according to Raft's latest metrics.
     ///
     /// # Errors
-    /// [`ProposeError::NotLeader`], with the leader if Raft knows one.
+    /// Returns [`ProposeError::NotLeader`], with the leader if it is known.
     pub fn must_lead(&self) -> Result<(), ProposeError> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.state {
             ServerState::Leader => Ok(()),
-            // After a restart, Raft's metrics may still name this node as leader, although it no longer leads.
+            // After a restart, the metrics may still report this node as the leader although it has stepped down.
             _ => Err(ProposeError::NotLeader { leader: metrics.current_leader.filter(|&leader| leader != self.me) }),
         }
     }
 
-    /// Returns the leader that a refusal of the library names. A leader that is handing over names its successor, which does not lead yet:
-    /// then returns `None`.
+    /// Returns the leader hint from an openraft error. Returns `None` during a leadership transfer, because the hint is
+    /// then a successor that is not the leader yet.
     pub(crate) fn leader_of(&self, refusal: &ForwardToLeader<Types<R>>) -> Option<MemberId> {
         let leads = refusal.reason == ForwardReason::NotLeader;
         refusal.leader_id.filter(|&leader| leads && leader != self.me)
     }
 
-    /// As leader: appends a command and waits until it is committed and applied.
-    ///
-    /// # Errors
-    /// [`ProposeError`].
+    /// Appends a command on the leader and waits until it is committed and applied.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         let written = Types::<R>::timeout(ANSWER_LIMIT, self.raft.client_write(command)).await;
         match written {
@@ -418,12 +414,14 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Waits until this node has applied everything that was committed before this call, and a majority has confirmed that it leads. A read
-    /// of its state afterwards is linearizable. This asks a majority each time instead of trusting a lease: a leader that a majority found
-    /// gone is replaced before its lease is over.
+    /// Linearizable read barrier: waits until a quorum has confirmed this node's leadership and all previously
+    /// committed entries are applied.
+    ///
+    /// Uses ReadIndex rather than a lease, because a leader whose failure a quorum has confirmed is replaced before its
+    /// lease expires.
     ///
     /// # Errors
-    /// [`ProposeError::NotLeader`], [`ProposeError::NoQuorum`], [`ProposeError::Stopped`].
+    /// Returns [`ProposeError::NotLeader`], [`ProposeError::NoQuorum`] or [`ProposeError::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         let group = self.clone();
         self.lead_checks.share::<R, _>(move || async move { group.confirm_lead().await }).await
@@ -442,20 +440,20 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Waits until this node has applied the first `entries` entries of the log.
+    /// Waits until this node has applied the first `entries` log entries.
     ///
     /// # Errors
-    /// [`ProposeError::Overloaded`] if this node lags too far behind.
+    /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last = entries.checked_sub(1);
         let applied = self.raft.wait(Some(READ_WAIT)).applied_index_at_least(last, "a read").await;
         applied.map(drop).map_err(|_| ProposeError::Overloaded)
     }
 
-    /// Answers a request that another member sent with [`RaftTransport::call`], on a connection of `caller`. Returns no bytes only if the
-    /// answer cannot be encoded.
+    /// Handles an RPC that `caller` sent with [`RaftTransport::call`]. The response is empty only if it cannot be
+    /// encoded.
     ///
-    /// `writes` carries out the writes that other members forward to the leader.
+    /// `writes` executes writes that were forwarded to the leader.
     pub async fn receive(
         &self,
         caller: MemberId,
@@ -485,8 +483,8 @@ impl<R: AsyncRuntime> Group<R> {
         codec::encode(&response).unwrap_or_default()
     }
 
-    /// Returns whether `caller` is a member, was removed, or is unknown. Called for every request, so the usual case compares a few names
-    /// and copies nothing.
+    /// Returns whether `caller` is a member, removed or unknown. Runs on every request, so the common case only
+    /// compares a few IDs and copies nothing.
     fn status_of(&self, caller: MemberId) -> CallerStatus {
         let is_member = {
             let server = self.raft.server_metrics();
@@ -507,8 +505,8 @@ impl<R: AsyncRuntime> Group<R> {
         if is_removed { CallerStatus::Removed } else { CallerStatus::Unknown }
     }
 
-    /// Whether this node leads with a majority behind it, or follows a leader other than `caller`. If it does neither, `caller` may have
-    /// been taken in again while this node was away, and may be the only one that can tell this node so.
+    /// Whether this node is a leader with a quorum, or follows a leader other than `caller`. If not, `caller` may have
+    /// been re-added while this node was offline, and may be its only source of that update.
     fn knows_a_leader_other_than(&self, caller: MemberId) -> bool {
         let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
         if is_leader {
@@ -559,10 +557,11 @@ impl<R: AsyncRuntime> Group<R> {
         })
     }
 
-    /// Removes the log position from a transfer request if this node's log already holds it. The library would wait until an append since
-    /// this node's start brings that position, even if the log has it from before. So a node that has just restarted would take over only
-    /// after an election timeout, that is, not at all. The position needs no sync of its own either: the campaign's vote is synced behind
-    /// it in the same log.
+    /// Removes the log position from a transfer request if the local log already contains it.
+    ///
+    /// openraft would wait for that position to be appended during the current run, even if it was persisted earlier. A
+    /// freshly restarted node would then wait a full election timeout, which defeats the transfer. The position needs
+    /// no separate fsync, because the campaign's vote is synced after it in the same log.
     async fn without_needless_wait(
         &self,
         request: TransferLeaderRequest<Types<R>>,
@@ -583,7 +582,7 @@ impl<R: AsyncRuntime> Group<R> {
         self.heard.lock()
     }
 
-    /// Appends a chunk to those received before. Returns the snapshot once it is complete.
+    /// Appends a chunk to the partial snapshot. Returns the snapshot once it is complete.
     fn assemble(&self, chunk: Chunk) -> Result<Option<(Vote, Snapshot)>, String> {
         let Chunk { vote, meta, offset, total, bytes } = chunk;
         if total > SNAPSHOT_LIMIT_BYTES {
@@ -608,7 +607,7 @@ impl<R: AsyncRuntime> Group<R> {
         Ok(whole)
     }
 
-    /// Stops Raft. The log is closed shortly after, when its last user is gone.
+    /// Stops Raft. The log closes shortly afterward, when its last handle is dropped.
     pub async fn shutdown(&self) {
         if self.raft.shutdown().await.is_err() {
             verbose!("node {}: raft ended with a panic", self.me);
@@ -621,14 +620,14 @@ impl<R: AsyncRuntime> Group<R> {
             return RaftError::Stopped { node, error: fatal.to_string() };
         };
         let error = fault.source().map_or_else(|| fault.to_string(), ToString::to_string);
-        // The library puts the error's type in front of the system's message.
+        // openraft prefixes the OS error message with its type name.
         let error = error.strip_prefix("std::io::error::Error: ").unwrap_or(&error).to_owned();
         RaftError::Disk { node, error }
     }
 }
 
-/// Returns what kind of request this is, and in whose name it is made. The library puts the vote of the leader or candidate into each of
-/// its requests.
+/// Classifies a request and identifies its claimed sender. Every openraft request carries the vote of its leader or
+/// candidate.
 fn kind_of(request: &Request) -> Kind {
     let by = |vote: &Vote| vote.leader_id().voted_for;
     match request {
@@ -648,7 +647,7 @@ fn fatal<R: AsyncRuntime>(error: ApiError<Types<R>>) -> Fatal<Types<R>> {
     }
 }
 
-/// A wait on Raft that took longer than [`ELECTION_WAIT`].
+/// A call to the local Raft instance exceeded [`ELECTION_WAIT`].
 struct Hung;
 
 impl From<Hung> for CampaignError {
@@ -661,12 +660,13 @@ async fn within<R: AsyncRuntime, F: Future + Send>(future: F) -> Result<F::Outpu
     R::timeout(ELECTION_WAIT, future).await.map_err(|_| Hung)
 }
 
-/// Translates our settings into the library's. A voter of the library waits for the last leader's lease and then for a random time. Each
-/// gets half of our election timeout, so that a new leader is there within the longest timeout. A heartbeat must be answered within one
-/// heartbeat interval.
+/// Converts the settings to an openraft configuration.
+///
+/// An openraft voter waits for the leader lease and then for a random timeout. Each gets half of our election timeout,
+/// so that a new leader is elected within the maximum timeout. A heartbeat times out after one heartbeat interval.
 fn configuration(settings: &RaftSettings, snapshots: SnapshotPolicy) -> Result<Config, RaftError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
-    // Tests use very short timings: the lower bounds keep them consistent.
+    // Tests use very short timings, which the lower bounds keep consistent.
     let shortest = (settings.election_min / 2).max(Duration::from_millis(3));
     Config {
         cluster_name: format!("node {}", settings.member.node),
@@ -675,13 +675,13 @@ fn configuration(settings: &RaftSettings, snapshots: SnapshotPolicy) -> Result<C
         election_timeout_max: millis(settings.lease()).max(millis(shortest) + 1),
         enable_elect: settings.native_elections,
         enable_pre_vote: Some(true),
-        // A restarted leader must campaign like every other node. It may have lost entries that it sent in this very term without having
-        // synced them, and that a majority has committed since.
+        // A restarted leader must campaign like any other node. It may have lost unsynced entries that it sent in the
+        // same term and that a quorum has since committed.
         enable_leader_restore: Some(false),
         max_payload_entries: MESSAGE_ENTRIES,
         snapshot_policy: snapshots,
         max_in_snapshot_log_to_keep: settings.keep_after_snapshot,
-        // The smallest buffer for the timings of single entries: they are recorded only with a feature of the library that is off here.
+        // Minimize the per-entry timing buffer, which only a disabled openraft feature uses.
         log_stage_capacity: Some(1),
         ..Config::default()
     }

@@ -1,4 +1,4 @@
-//! The end of a log in words for people: of a running node, and of a directory.
+//! Human-readable tail of the Raft log, read from a running node or from a data directory.
 
 use std::io;
 use std::path::Path;
@@ -11,13 +11,13 @@ use crate::raft::entry_display::described;
 use crate::raft::log_store::{LogDisk, LogFiles, read_files};
 use crate::raft::types::{Entry, position};
 
-/// How many entries are read at once. Each may have a megabyte.
+/// Number of entries per read. An entry can be as large as a megabyte.
 const READ_AT_ONCE: u64 = 16;
 
-/// How many entries are looked at, if most of them only let the time go on.
+/// Bounds the scan when most entries only advance the ledger time and are filtered out.
 const LOOKED_AT: u64 = 10_000;
 
-/// Describes the last entries of a running node, at most `last`.
+/// Describes up to `limit` of the most recent log entries of a running node.
 pub(super) async fn of_running(
     log: &LogDisk,
     node: NodeId,
@@ -29,19 +29,20 @@ pub(super) async fn of_running(
     let (mut from, mut entries) = (length, Vec::new());
     while entries.len() < last && length - from < LOOKED_AT {
         let read = log.entries(from.saturating_sub(READ_AT_ONCE)..from).await?;
-        // What came before is in a snapshot.
+        // Earlier entries have been compacted into a snapshot.
         let Some(first) = read.first() else { break };
         from = first.log_id.index();
         entries.extend(read.iter().rev().filter_map(|entry| described(entry, all)));
     }
-    // What is applied here is committed. Of later entries, a majority may have others in their place.
+    // Applied entries are known to be committed. Later entries may conflict with the majority's log.
     Ok(finished(node, view.applied, from, length, entries, last))
 }
 
-/// Describes the last entries in the log of a node's data directory, at most `last`. Changes nothing there, and the node may be running.
+/// Describes up to `limit` of the most recent log entries in a data directory. Read-only, and safe to call while the
+/// node is running.
 ///
 /// # Errors
-/// I/O errors of the system; `InvalidData` if the log is damaged.
+/// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn of_directory(directory: &Path, node: NodeId, last: usize, all: bool) -> io::Result<LogEnd> {
     let LogFiles { committed, purged, entries } = read_files(&directory.join("log"))?;
     let ends_at = entries.last().map(|entry: &Entry| entry.log_id).or(purged);
@@ -50,7 +51,8 @@ pub fn of_directory(directory: &Path, node: NodeId, last: usize, all: bool) -> i
     Ok(finished(node, position(committed).length, from, position(ends_at).length, described, last))
 }
 
-/// `entries` are the last ones first, and may be too many. All behind entry number `from` were looked at.
+/// Builds the result from `entries`, which is ordered newest first and may exceed the limit. The scan covered all
+/// entries after `from`.
 fn finished(node: NodeId, commit: u64, from: u64, length: u64, mut entries: Vec<LogEntry>, last: usize) -> LogEnd {
     let is_full = entries.len() >= last;
     entries.truncate(last);

@@ -1,4 +1,4 @@
-//! Changes the members of the Raft group, one step at a time. `core::membership` decides which change is allowed when.
+//! Raft membership changes, one step at a time. `core::membership` decides which changes are allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,16 +16,16 @@ use crate::raft::error::RaftError;
 use crate::raft::group::Group;
 use crate::raft::types::{StoredMembership, Types, position};
 
-/// How long a change may take to be committed before its outcome counts as unknown.
+/// Time to wait for a change to commit before its outcome is reported as unknown.
 const CHANGE_WAIT: Duration = Duration::from_secs(5);
 
-/// How often to check whether a new member has caught up.
+/// Interval between checks of a new member's replication progress.
 const CATCH_UP_CHECK: Duration = Duration::from_millis(20);
 
-/// Why the membership was not changed, or why the outcome is unknown.
+/// A membership change that failed or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {
-    /// Another node leads, or none does. Nothing was changed.
+    /// This node is not the leader. Nothing was changed.
     #[error("{}", .leader.map_or_else(|| "no node leads now".to_owned(), |leader| format!("node {leader} leads")))]
     NotLeader { leader: Option<MemberId> },
     #[error("the membership has changed meanwhile: nothing was done, look at it and try again")]
@@ -42,7 +42,7 @@ pub enum MembershipError {
 }
 
 impl<R: AsyncRuntime> Group<R> {
-    /// The membership as this node knows it.
+    /// Returns this node's view of the membership.
     pub fn membership(&self) -> Membership {
         let server = self.raft().server_metrics().borrow_watched().clone();
         let effective = &server.membership_config;
@@ -59,8 +59,8 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// Returns the log lengths at which the memberships stand that [`Group::membership`] is made from: the latest in the log, the last
-    /// committed one and the last applied one. While these stay the same, so does the result.
+    /// Returns the log positions of the effective, committed and applied memberships. [`Group::membership`] is derived
+    /// from these three and changes only when one of them does.
     pub(crate) fn known_memberships(&self) -> [u64; 3] {
         let server = self.raft().server_metrics().borrow_watched().clone();
         let applied = *self.machine().applied().membership.log_id();
@@ -68,18 +68,15 @@ impl<R: AsyncRuntime> Group<R> {
             .map(|id| position(id).length)
     }
 
-    /// As leader: returns how many entries `member` is known to have, and how many the log has.
+    /// Returns the number of entries replicated to `member` and the length of the log. Leader only.
     pub fn progress(&self, member: MemberId) -> Option<(u64, u64)> {
         let data = self.raft().data_metrics().borrow_watched().clone();
         let matched = data.replication.as_ref()?.get(&member)?;
         Some((position(*matched).length, position(data.last_log).length))
     }
 
-    /// As leader: adds a member as a learner, which gets the log but does not vote. A present member keeps its role, and only its place is
-    /// updated.
-    ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// Adds `member` as a learner, which replicates the log but does not vote. An existing member keeps its role and
+    /// only has its addresses updated. Leader only.
     pub async fn take_in(
         &self,
         membership: &Membership,
@@ -89,14 +86,14 @@ impl<R: AsyncRuntime> Group<R> {
         if membership.places.get(&member) == Some(&place) {
             return Ok(());
         }
-        // `SetNodes` adds a learner, or changes the place of a member without changing its role.
+        // `SetNodes` adds a learner, or updates a member's addresses without changing its role.
         self.change(membership, ChangeMembers::SetNodes(BTreeMap::from([(member, place)]))).await
     }
 
-    /// As leader: waits until `member` has nearly all entries ([`NEARLY_CAUGHT_UP`]).
+    /// Waits until `member` is within [`NEARLY_CAUGHT_UP`] entries of the end of the log. Leader only.
     ///
     /// # Errors
-    /// [`MembershipError::Behind`], [`MembershipError::NotLeader`].
+    /// Returns [`MembershipError::Behind`] on timeout, or [`MembershipError::NotLeader`].
     pub async fn wait_until_caught_up(&self, member: MemberId, limit: Duration) -> Result<(), MembershipError> {
         let mut has_of = (0, 0);
         let catching_up = async {
@@ -120,11 +117,8 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    /// As leader: makes the learner `comes` a voter and removes the members `leaves`, in one joint change. Throughout it, a decision needs
-    /// a majority of the voters before and one of those after.
-    ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// Promotes the learner `comes` to voter and removes the members in `leaves` in a single joint consensus change,
+    /// during which a quorum requires majorities of both the old and the new voters. Leader only.
     pub async fn change_voters(
         &self,
         membership: &Membership,
@@ -144,10 +138,7 @@ impl<R: AsyncRuntime> Group<R> {
         self.change(membership, ChangeMembers::Batch(changes)).await
     }
 
-    /// As leader: finishes a change of voters that an earlier leader began.
-    ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// Completes a joint consensus change started by a previous leader. Leader only.
     pub async fn finish_change(&self, membership: &Membership) -> Result<(), MembershipError> {
         self.change(membership, ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
@@ -161,7 +152,7 @@ impl<R: AsyncRuntime> Group<R> {
             let server = self.raft().server_metrics().borrow_watched().clone();
             server.membership_config.as_ref().clone()
         };
-        // The change was decided for `membership`. It must not be applied to any other.
+        // The change was validated against `membership` and must not be applied to any other.
         if position(*known.log_id()).length != membership.log_length {
             return Err(MembershipError::Changed);
         }

@@ -1,5 +1,5 @@
-//! The messages between members of the Raft group, as they are sent. The library has types for most of them, but these may change with its
-//! version, and nodes of two releases must understand one another.
+//! Wire format of the messages between Raft members. openraft has types for most of them, but those may change between
+//! its versions, and nodes on different releases must interoperate.
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::frame::Opaque;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::raft::forward_response::{NotWritten, Written};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Types, Vote};
 
-/// A request to one incarnation of a node. Another incarnation at the same address must not accept it.
+/// A request addressed to a specific incarnation of a node. Any other incarnation at the same address must reject it.
 #[derive(Serialize, Deserialize)]
 pub struct Envelope {
     pub from: MemberId,
@@ -28,11 +28,11 @@ pub enum Request {
     PreVote(AskForVote),
     Transfer(Transfer),
     Chunk(Chunk),
-    /// Asks where the receiver's log ends, for example before a hand-over.
+    /// Requests the receiver's last log position, e.g. before a leadership transfer.
     Position,
-    /// A write that a member forwards to the leader. The sender has checked its signature.
+    /// A write forwarded to the leader. The sender has verified its signature.
     Write(Box<Write>),
-    /// Asks the leader how many entries a member must have applied before it may answer a linearizable read.
+    /// Requests the read index: the number of entries a member must apply before serving a linearizable read.
     ReadIndex,
 }
 
@@ -41,7 +41,7 @@ pub enum Response {
     Append(Appended),
     Vote(Voted),
     Transfer(Result<(), NotTransferred>),
-    /// The chunk is stored, and more are expected.
+    /// The chunk was stored and more are expected.
     Chunk,
     Installed {
         vote: Vote,
@@ -50,18 +50,18 @@ pub enum Response {
         term: Term,
         last_log: LogPosition,
     },
-    /// The request was not carried out.
+    /// The request was rejected.
     Refused(String),
     Written(Result<Written, NotWritten>),
-    /// How many entries the asking member must have applied.
+    /// The number of entries the requester must apply before reading.
     ReadIndex(Result<u64, NotWritten>),
 }
 
-/// Log entries from the leader. Without entries, a heartbeat or the news of a commit.
+/// Raft's `AppendEntries` request. Without entries, it is a heartbeat or a commit notification.
 #[derive(Serialize, Deserialize)]
 pub struct Append {
     pub vote: Vote,
-    /// The entry before the first of `entries`.
+    /// The entry preceding `entries`.
     pub previous: Option<LogId>,
     pub entries: Vec<Entry>,
     pub committed: Option<LogId>,
@@ -71,7 +71,7 @@ pub struct Append {
 pub enum Appended {
     All,
     UpTo(Option<LogId>),
-    /// The follower does not have the entry [`Append::previous`].
+    /// The follower's log does not contain [`Append::previous`].
     Conflict,
     HigherVote(Vote),
 }
@@ -80,19 +80,20 @@ pub enum Appended {
 pub struct AskForVote {
     pub vote: Vote,
     pub last_log: Option<LogId>,
-    /// The last leader has handed over the lead to this candidate, so the voter need not wait for that leader's lease to run out.
+    /// Set when the previous leader transferred leadership to this candidate, so voters need not wait for its lease to
+    /// expire.
     pub is_transfer: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 pub struct Voted {
-    /// The voter's own vote.
+    /// The voter's current vote.
     pub vote: Vote,
     pub is_granted: bool,
     pub last_log: Option<LogId>,
 }
 
-/// A leader hands over the lead to `to`.
+/// Request to transfer leadership to `to`.
 #[derive(Serialize, Deserialize)]
 pub struct Transfer {
     pub from: Vote,

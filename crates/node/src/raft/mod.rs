@@ -1,54 +1,58 @@
-//! Raft: confirms the coordinator and orders the log. The only folder that names the Raft library.
+//! The Raft layer, which confirms the coordinator and orders the log. This is the only module that depends on openraft.
 //!
 //! ```text
 //! RaftNode ──── Group ──┬── Network ── RaftTransport (the node's connections)
-//!   tokio  │    any     ├── LogStore   raft/log/        (a thread writes and syncs; Compaction keeps it short)
-//!          │    runtime └── Machine    raft/snapshot/   (pure State, snapshot file; Feed: the last changes)
-//!          └─ Proposals (writes that wait share an entry)
+//!   tokio  │    any     ├── LogStore       raft/log/        (writer thread, compaction)
+//!          │    runtime └── StateMachine   raft/snapshot/   (pure state, snapshot file, change feed)
+//!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
-//! `view` translates the library's metrics for the election. `ballot` remembers who voted for this node. `members` changes the membership.
-//! `replica` copies the state for a backup, and lets a cluster go on from such a copy. `compaction` keeps the log short. `wait_clock`
-//! measures how long a disk or a majority has been silent. `cluster_clock` knows the date.
+//! `view` converts openraft's metrics for the election. `ballot` records the votes granted to this node. `members`
+//! changes the membership. `replica` exports the state for backups and restores a cluster from one. `compaction` bounds
+//! the log size. `wait_clock` detects a stalled disk or quorum. `cluster_clock` provides the cluster time.
 //!
-//! `group`, `network` and `machine` run on any async runtime. The simulation runs them with stores in memory.
+//! `group`, `network` and `machine` are runtime-agnostic. The simulator runs them with in-memory stores.
 //!
-//! # The journey of one write
+//! # Write path
 //!
-//! How a change of the key-value store comes to the disks of a majority.
+//! A key-value write reaches the disks of a quorum as follows.
 //!
 //! ```text
 //! client            node 2 (follower)      node 1 (leader)                          node 3 (follower)
-//!   │ 1 PUT ─────────▶│ 2 hands it on ──────▶│ 4 gathers what waits into one entry    │
-//!   │                 │                      │ 5 log, sync ────── 5 append ──────────▶│ log, sync
-//!   │                 │                      │ 6 a majority has it: apply             │
+//!   │ 1 PUT ─────────▶│ 2 forward ──────────▶│ 4 batch pending writes into one entry  │
+//!   │                 │                      │ 5 log, fsync ───── 5 append ──────────▶│ log, fsync
+//!   │                 │                      │ 6 quorum reached: apply                │
 //!   │ ◀───────────────│◀─ 7 commit, revision │                                        │
-//!   │ 3 the next PUT ───────────────────────▶│                                        │
+//!   │ 3 next PUT ───────────────────────────▶│                                        │
 //! ```
 //!
-//! 1. Any node accepts the call. The client chooses the request id, so that it can repeat an attempt that got no answer.
-//! 2. A node that does not lead forwards the write to the leader (`raft/forward.rs`, `node/ledger.rs`), and its answer names the leader.
-//!    While no leader is confirmed, the node holds the call for 200 ms at most, and then answers "no leader" (try again). Once a leader and
-//!    a majority have been missing for a second, it answers "no quorum" at once.
-//! 3. From then on the client asks the leader first (`client/calls/leader.rs`).
-//! 4. Writes that wait while an entry is committed go into the next one (`raft/proposals.rs`). That entry also waits a moment for the
-//!    clients that were just answered, because most of them write again (`core/group_commit.rs`). So hundreds of writes share one entry,
-//!    its messages and its syncs, and a single writer waits for nobody.
-//! 5. The disk works in the same way: what arrives during one sync shares the next (`raft/log_store/writer.rs`).
-//! 6. `core/ledger` applies all operations of a write or none, and keeps the answer under the request id for at least a minute, whatever
-//!    the clocks say. A repeated id gets that answer again, also after a change of the leader and from a snapshot. While the kept answers
-//!    take more than 256 MiB, new requests are refused as overload.
-//! 7. The answer has the number of the entry (`commit`) and the ledger's revision.
+//! 1. Any node accepts the request. The client chooses the request ID, so it can safely retry if it gets no response.
+//! 2. A follower forwards the write to the leader (`raft/forward.rs`, `services/ledger.rs`) and includes a leader hint
+//!    in its response. If there is no confirmed leader, it waits up to 200 ms and then returns a retryable "no leader"
+//!    error. After one second without a leader or a quorum, it returns "no quorum" immediately.
+//! 3. The client sends later requests to the leader first (`api/leader.rs`).
+//! 4. Writes that arrive while an entry is being committed are batched into the next one (`raft/proposals.rs`). That
+//!    batch also waits briefly for the clients that just received a response, since most of them write again
+//!    (`crates/core/src/group_commit.rs`). Hundreds of writes can share one entry, its messages and its fsyncs, while a
+//!    lone writer is never delayed.
+//! 5. The log store batches in the same way: everything that arrives during one fsync shares the next
+//!    (`raft/log_store/writer.rs`).
+//! 6. `crates/core/src/ledger` applies the write's operations atomically and caches the result by request ID for at
+//!    least a minute, regardless of clock errors. A duplicate ID gets the cached result, even after a leader change or
+//!    a snapshot install. While the deduplication table exceeds 256 MiB, new requests are rejected as overload.
+//! 7. The response contains the entry number (`commit`) and the ledger revision.
 //!
-//! **Reads.** For a linearizable read the leader asks a majority whether it still leads (ReadIndex), and then reads what it has applied.
-//! Any other node asks the leader how many entries that is, and reads once it has applied as many itself. Reads that arrive while such a
-//! question is under way share the next one. No lease is trusted: a leader that a majority found gone is replaced before its lease is over.
+//! **Reads.** For a linearizable read, the leader confirms its leadership with a quorum (ReadIndex) and then reads its
+//! applied state. A follower gets the read index from the leader and reads once it has applied that many entries. Reads
+//! that arrive during a ReadIndex round share the next one. Lease reads are not used, because a leader that a quorum
+//! has declared dead is replaced before its lease expires.
 //!
-//! **Time.** The ledger knows no clock, only the two times that the leader writes into each entry. The date is for signatures and rights
-//! (`core/ledger/majority_clock.rs`). The stamp is for spans, such as the life of a key (`core/ledger/clock.rs`). It advances with the
-//! leader's monotonic clock, and a new leader continues from the last stamp. The wall clock corrects it by at most 1 %. So no wall clock,
-//! however wrong, lets a key expire more than 1 % early, or an answer be forgotten within its minute. While nobody leads, the stamp stands
-//! still, and keys live that much longer.
+//! **Time.** The ledger never reads a clock. It uses only the two timestamps that the leader writes into each entry.
+//! Cluster wall-clock time is used for signatures and permissions (`crates/core/src/ledger/majority_clock.rs`). Ledger
+//! time is used for durations such as key TTLs (`crates/core/src/ledger/clock.rs`). It follows the leader's monotonic
+//! clock, and a new leader resumes from the last value. The wall clock adjusts it by at most 1%, so no clock error can
+//! expire a key more than 1% early or evict a cached result within its minute. Ledger time stops while there is no
+//! leader, which extends TTLs accordingly.
 
 mod disk_space;
 pub mod error;
@@ -124,46 +128,52 @@ use self::stall_timer::WaitClock;
 use self::state_machine::Machine;
 use self::types::{Tokio, position};
 
-/// How Raft runs on this node.
+/// Raft configuration for one node.
 #[derive(Clone, Debug)]
 pub struct RaftSettings {
-    /// This node, in this incarnation.
+    /// This node's ID and incarnation.
     pub member: MemberId,
-    /// The directory of the log and the snapshot, created if it is missing. The lock of the data directory protects it. The file
-    /// `<directory>.begun` beside it says that this node has voted, so that a lost log is not taken for a first start.
+    /// Directory for the log and the snapshot, created if missing and protected by the data directory lock. The sibling
+    /// file `<directory>.begun` records that this node has voted, so that a lost log is not mistaken for a first start.
     pub directory: PathBuf,
-    /// Pause between the leader's heartbeats (400 ms). Each must be answered within this time, so it must be longer than a round trip.
+    /// Leader heartbeat interval (default: 400 ms). It is also the heartbeat timeout, so it must exceed the round-trip
+    /// time.
     pub heartbeat: Duration,
-    /// The shortest time in which a native election finds a leader (1.6 s).
+    /// Minimum time for a native Raft election to elect a leader (default: 1.6 s).
     pub election_min: Duration,
-    /// The longest time in which a native election finds a leader (2.4 s). Half of it is the [lease](RaftSettings::lease).
+    /// Maximum time for a native Raft election to elect a leader (default: 2.4 s). The [lease](RaftSettings::lease) is
+    /// half of this.
     pub election_max: Duration,
-    /// Whether Raft starts elections by itself from the beginning, as the strategy `raft` wants.
+    /// Whether Raft's own election timer is enabled from startup, as the `raft` strategy requires.
     pub native_elections: bool,
-    /// Entries after which a snapshot is made (7,000). But the log must first grow as large as the ledger.
+    /// Number of entries that triggers a snapshot (default: 7,000), provided the log is at least as large as the
+    /// ledger.
     pub snapshot_after: u64,
-    /// Bytes of the log after which a snapshot is made (64 MiB). Here, too, the log must first grow as large as the ledger.
+    /// Log size that triggers a snapshot (default: 64 MiB), provided the log is at least as large as the ledger.
     pub snapshot_after_bytes: u64,
-    /// Time after which a snapshot is made if anything was committed since the last one (1 h).
+    /// Time that triggers a snapshot if anything was committed since the last one (default: 1 h).
     pub snapshot_after_time: Duration,
-    /// Entries that stay in the log although a snapshot covers them (1,000), so that a node that was away briefly needs no snapshot.
+    /// Number of entries retained after a snapshot (default: 1,000), so that a briefly unreachable node can catch up
+    /// from the log.
     pub keep_after_snapshot: u64,
-    /// Bytes that these entries may take (16 MiB). The last file of the log always stays.
+    /// Size limit for those retained entries (default: 16 MiB). The last segment is always retained.
     pub keep_bytes: u64,
-    /// Bytes that the ledger may hold, as [`Ledger::footprint_bytes`] counts them (512 MiB). All of it is in memory, and in each snapshot.
+    /// Maximum ledger size, as measured by [`Ledger::footprint_bytes`] (default: 512 MiB). The whole ledger is held in
+    /// memory and written to every snapshot.
     pub ledger_bytes: u64,
-    /// Bytes of kept answers above which new requests are refused (256 MiB). Answers are kept for a minute, so this is enough for 46,000
-    /// writes a second, more than the fastest writers that were measured. Together with the largest ledger, the answers still fit a
-    /// snapshot.
+    /// Size of the deduplication table above which new requests are rejected (default: 256 MiB). Results are retained
+    /// for a minute, so this supports 46,000 writes/s, more than the highest measured throughput. A full table and a
+    /// full ledger still fit in one snapshot.
     pub answers_bytes: u64,
-    /// The size of each file of the log (8 MiB). Files are deleted whole.
+    /// Size of each log segment (default: 8 MiB). Only whole segments are deleted.
     pub segment_bytes: usize,
-    /// Writes that may wait for the next entry (256). One more is refused at once.
+    /// Capacity of the queue of writes waiting for the next entry (default: 256). Further writes are rejected
+    /// immediately.
     pub waiting_writes: usize,
 }
 
 impl RaftSettings {
-    /// The defaults.
+    /// Creates a configuration with default values.
     pub fn new(member: MemberId, directory: impl Into<PathBuf>) -> Self {
         RaftSettings {
             member,
@@ -184,13 +194,14 @@ impl RaftSettings {
         }
     }
 
-    /// How long after hearing a leader its voters vote for nobody else, unless a majority found it gone.
+    /// Returns the leader lease: how long after the last contact with a leader a voter rejects other candidates, unless
+    /// a quorum has declared that leader dead.
     pub fn lease(&self) -> Duration {
         self.election_max / 2
     }
 }
 
-/// A command that is committed and applied.
+/// The result of a committed and applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// The command's position in the log.
@@ -198,8 +209,8 @@ pub struct Applied {
     pub outcome: Outcome,
 }
 
-/// Raft on this node, with its log and snapshot on disk. Runs on the tokio runtime in which [`open`](RaftNode::open) was called. Clones
-/// share it.
+/// The local Raft node, with its log and snapshot on disk. Runs on the tokio runtime that called
+/// [`open`](RaftNode::open). Clones share the same node.
 #[derive(Clone)]
 pub struct RaftNode {
     group: Group<Tokio>,
@@ -212,23 +223,25 @@ pub struct RaftNode {
     syncs: Arc<WaitClock>,
     ledger_bytes: u64,
     room: Arc<DiskRoom>,
-    /// Locked while the state is hashed.
+    /// Held while the state is being hashed.
     hashing: Arc<Mutex<()>>,
-    /// How many calls this node has forwarded to a leader.
+    /// Number of requests forwarded to a leader.
     forwarded_calls: Arc<AtomicU64>,
 }
 
 impl RaftNode {
-    /// Opens log and snapshot and takes part from now on. Nothing that computes for long may share the runtime's thread.
+    /// Opens the log and snapshot and starts Raft. Long computations must not run on the runtime's thread.
     ///
     /// # Errors
-    /// [`RaftError::Directory`], [`RaftError::Corrupt`], [`RaftError::Settings`], [`RaftError::Stopped`].
+    /// Returns [`RaftError::Directory`] or [`RaftError::Corrupt`] if storage cannot be opened, and
+    /// [`RaftError::Settings`] or [`RaftError::Stopped`] if Raft cannot start.
     pub async fn open(settings: RaftSettings, transport: Arc<dyn RaftTransport>) -> Result<RaftNode, RaftError> {
         let (log_store, machine) = open_stores(settings.member, &settings.directory, settings.segment_bytes)?;
         let (syncs, disk, log) = (log_store.syncs(), log_store.disk(), Arc::new(log_store.disk()));
         let group = Group::start(&settings, SnapshotPolicy::Never, transport, log_store, machine).await?;
 
-        // The library has published what it read from disk when it answers this. An empty view would be taken for a first start.
+        // Once this call returns, openraft has published the state it loaded from disk. An empty view would be mistaken
+        // for a first start.
         let answer = group.raft().with_raft_state(|_| ()).await;
         answer.map_err(|fatal| group.stopped(&fatal))?;
         let (view_sender, views) = watch::channel(group.view());
@@ -263,33 +276,34 @@ impl RaftNode {
         })
     }
 
-    /// Receives Raft's state, as the election sees it, whenever it changes.
+    /// Subscribes to the Raft state that the election uses.
     pub fn views(&self) -> watch::Receiver<RaftView> {
         self.views.clone()
     }
 
-    /// This node's part in the Raft group, for campaigns, hand-overs, changes of the members, and reads.
+    /// Returns the group handle, used for campaigns, leadership transfers, membership changes and reads.
     pub fn group(&self) -> &Group<Tokio> {
         &self.group
     }
 
-    /// Receives the membership, as this node knows it, whenever it changes.
+    /// Subscribes to this node's view of the membership.
     pub fn memberships(&self) -> watch::Receiver<Membership> {
         self.memberships.clone()
     }
 
-    /// Becomes `Some` when Raft stops by itself, for example because a sync of the disk failed. The node must end then.
+    /// Subscribes to fatal errors. The value becomes `Some` if Raft stops unexpectedly, e.g. after a failed fsync, and
+    /// the node must then exit.
     pub fn fault(&self) -> watch::Receiver<Option<RaftError>> {
         self.fault.clone()
     }
 
-    /// The latest term that this node knows, and where its log ends. Asks Raft itself, because views lag behind. `None` when Raft has
-    /// ended.
+    /// Returns the current term and last log position, or `None` if Raft has stopped. Queries Raft directly because
+    /// views can be stale.
     pub async fn log_end(&self) -> Option<(Term, LogPosition)> {
         self.group.log_end().await.ok()
     }
 
-    /// As leader: how much of the log each member has confirmed. Empty if this node does not lead.
+    /// Returns the log position that each member has acknowledged. Empty if this node is not the leader.
     pub fn confirmed(&self) -> Confirmed {
         let metrics = self.group.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -300,65 +314,66 @@ impl RaftNode {
         Confirmed { term: Term(metrics.current_term), logs: logs.collect() }
     }
 
-    /// How many calls this node has forwarded to a leader since it was started.
+    /// Returns the number of requests forwarded to a leader since startup.
     pub fn forwarded_calls(&self) -> u64 {
         self.forwarded_calls.load(Ordering::Relaxed)
     }
 
-    /// Whether this node leads, according to Raft's latest metrics.
+    /// Returns whether this node is the leader, according to the latest Raft metrics.
     pub fn leads(&self) -> bool {
         self.group.must_lead().is_ok()
     }
 
-    /// Whether the queue of writes that wait for a log entry is full. Then the next write is refused.
+    /// Returns whether the write queue is full, in which case the next write is rejected.
     pub fn is_full_of_writes(&self) -> bool {
         self.proposals.is_full()
     }
 
-    /// Resolves when every write that this node has taken is answered. That works after a hand-over, too: the next leader commits the
-    /// entries that were under way, and this node learns of it.
+    /// Waits until every accepted write has completed. This also works after a leadership transfer, because the new
+    /// leader commits the in-flight entries and replicates the commit to this node.
     pub async fn writes_answered(&self) {
         self.proposals.all_answered().await;
     }
 
-    /// As leader: commits and applies a write of the ledger, together with others that wait.
-    ///
-    /// # Errors
-    /// [`ProposeError`].
+    /// Commits and applies a ledger write, batched with other pending writes. Leader only.
     pub async fn write(&self, write: Write) -> Result<Answer, ProposeError> {
         let mut answers = self.write_bulk(vec![write]).await?;
         answers.pop().ok_or_else(|| ProposeError::Unknown("the entry has no answer".to_owned()))
     }
 
-    /// As leader: commits and applies the writes of one message. Each is done for itself, and they are answered together.
+    /// Commits and applies the writes of a bulk request. Each is applied independently, and the results are returned
+    /// together. Leader only.
     ///
     /// # Errors
-    /// [`ProposeError`], for all of them.
+    /// A [`ProposeError`] applies to all of the writes.
     pub async fn write_bulk(&self, writes: Vec<Write>) -> Result<Vec<Answer>, ProposeError> {
         writes.iter().try_for_each(|write| self.admit(write))?;
         self.proposals.write(writes).await
     }
 
-    /// Refuses a write at once, before it takes a place in the queue.
+    /// Runs the admission checks that can reject a write before it is queued.
     fn admit(&self, write: &Write) -> Result<(), ProposeError> {
         self.group.must_lead()?;
         self.has_room(write)?;
-        // Signatures are checked against the date, which a new leader knows only when it has heard the clocks of a majority.
+        // Signatures are verified against the cluster time, which a new leader knows only after receiving clock samples
+        // from a quorum.
         if !matches!(write.request, Request::Kv(_)) && self.known_date().is_none() {
             return Err(ProposeError::NotLeader { leader: None });
         }
         Ok(())
     }
 
-    /// Commits and applies a write. If another node leads, forwards the write to it. The caller must have checked the signature.
+    /// Commits and applies a write, forwarding it to the leader if necessary. The caller must have verified the
+    /// signature.
     ///
     /// # Errors
-    /// [`ProposeError`]; `NotLeader` only if this node knows no leader, or the one that it knows has lost the lead.
+    /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
     pub async fn write_anywhere(&self, write: Write) -> Result<Written, ProposeError> {
         forward::write(self, write).await
     }
 
-    /// The date, by the clocks of a majority of the voters. A node that has heard no majority since it started has only its own clock.
+    /// Returns the wall-clock time according to a quorum of voters. Falls back to the local clock if no quorum has been
+    /// reached since startup.
     pub fn date(&self) -> Date {
         self.known_date().unwrap_or_else(|| Date(time::unix_millis()))
     }
@@ -367,23 +382,24 @@ impl RaftNode {
         self.cluster_clock.date(self.last_date())
     }
 
-    /// The date of the last entry that was applied here.
+    /// Returns the timestamp of the last locally applied entry.
     fn last_date(&self) -> Date {
         self.read(Ledger::date).1
     }
 
-    /// Takes note of what another member's clock showed, according to its heartbeat.
+    /// Records the clock reading from another member's heartbeat.
     pub fn hear_clock(&self, member: MemberId, shown: Date, at: Moment) {
         self.cluster_clock.hear(member, shown, at);
     }
 
-    /// The members whose clocks are far from the date.
+    /// Returns the members whose clocks deviate significantly from the cluster time.
     pub fn wrong_clocks(&self) -> Vec<WrongClock> {
         self.cluster_clock.wrong(self.last_date())
     }
 
-    /// As leader: refuses a write that would let the ledger grow over its limit, or fill the disk. Writes that only delete, and repeated
-    /// writes, always pass. Views have room of their own: a full store must not keep people from their pictures.
+    /// Rejects a write that would exceed the ledger's size limit or fill the disk. Delete-only and duplicate writes are
+    /// always admitted. Image views get extra headroom, so that a full store does not prevent users from viewing their
+    /// images.
     fn has_room(&self, write: &Write) -> Result<(), ProposeError> {
         let (applied, is_view) = (self.group.machine().applied(), write.is_view());
         let ledger = applied.state.ledger();
@@ -394,59 +410,55 @@ impl RaftNode {
         if ledger.has_room(write, limit) { Ok(()) } else { Err(ProposeError::Full { limit: self.ledger_bytes }) }
     }
 
-    /// How many syncs the log has made, and how long they took together.
+    /// Returns the number of log fsyncs and their total duration.
     pub fn syncs(&self) -> (u64, Duration) {
         self.syncs.counted()
     }
 
-    /// Waits until this node has applied everything that was committed before the call, whichever node leads.
-    ///
-    /// # Errors
-    /// [`ProposeError`].
+    /// Waits until this node has applied every entry committed before the call. Works on both leaders and followers.
     pub async fn read_barrier_anywhere(&self) -> Result<(), ProposeError> {
         forward::read_barrier(self).await
     }
 
-    /// The last entries of this node's log, at most `last`, in words for people. Those that only let the time go on are left out, unless
-    /// `all` are asked for.
-    ///
-    /// # Errors
-    /// I/O errors of the log's disk.
+    /// Describes up to `limit` of the most recent log entries. Entries that only advance the ledger time are omitted
+    /// unless `include_all` is set.
     pub async fn last_entries(&self, last: usize, all: bool) -> io::Result<LogEnd> {
         log_tail::of_running(&self.log, self.group.me().node, &self.group.view(), last, all).await
     }
 
-    /// Reads the ledger as applied here, and returns the number of applied entries with the result. `read` must be quick, because no entry
-    /// is applied meanwhile.
+    /// Runs `read` on the local ledger and returns the number of applied entries with its result. `read` must be fast,
+    /// because it blocks applying entries.
     pub fn read<T>(&self, read: impl FnOnce(&Ledger) -> T) -> (u64, T) {
         let applied = self.group.machine().applied();
         (position(applied.last).length, read(applied.state.ledger()))
     }
 
-    /// A copy of the ledger as applied here, for longer reads, and the number of applied entries. Only a few pointers are copied.
+    /// Returns the number of applied entries and a clone of the local ledger, for long reads. The clone copies only a
+    /// few pointers.
     pub fn ledger(&self) -> (u64, Ledger) {
         self.read(Ledger::clone)
     }
 
-    /// Up to `limit` changes of the ledger after a revision, of keys that begin with `prefix`, and the revision up to which they are
-    /// complete.
+    /// Returns up to `limit` changes after `revision` to keys that start with `prefix`, and the revision up to which
+    /// the list is complete.
     ///
     /// # Errors
-    /// [`Forgotten`] if older changes would be needed.
+    /// Returns [`Forgotten`] if the required changes have been compacted.
     pub fn changes_after(&self, revision: u64, prefix: &[u8], limit: usize) -> Result<(Vec<Change>, u64), Forgotten> {
         self.group.machine().feed().after(revision, prefix, limit)
     }
 
-    /// Receives the revision of the latest change of the ledger.
+    /// Subscribes to the latest ledger revision.
     pub fn ledger_revision(&self) -> watch::Receiver<u64> {
         self.group.machine().feed().revision()
     }
 
-    /// The number of applied entries, and the BLAKE3-256 hash of the resulting state. The hash is equal on all nodes that have applied the
-    /// same entries. It takes a while for a large ledger, so call this where blocking is allowed.
+    /// Returns the number of applied entries and the BLAKE3-256 hash of the state. Nodes that have applied the same
+    /// entries return the same hash. This is slow for a large ledger, so call it only where blocking is allowed.
     ///
     /// # Errors
-    /// [`HashError::Busy`] while another hash is computed. Each keeps a core busy, and a copy of the state in memory.
+    /// Returns [`HashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of the
+    /// state.
     pub fn state_hash(&self) -> Result<(u64, [u8; 32]), HashError> {
         let _one_at_a_time = self.hashing.try_lock().ok_or(HashError::Busy)?;
         let (length, state) = {
@@ -456,39 +468,39 @@ impl RaftNode {
         Ok((length, codec::hash(&state)?))
     }
 
-    /// Answers a request that `caller` has sent through its [`RaftTransport`].
+    /// Handles a request that `caller` sent through its [`RaftTransport`].
     pub async fn receive(&self, caller: MemberId, request: Vec<u8>) -> Vec<u8> {
         self.group.receive(caller, request, |write| forward::take(self, write)).await
     }
 
-    /// The level of the cluster, as far as this node knows.
+    /// Returns the cluster version as applied on this node.
     pub fn level(&self) -> Level {
         self.group.machine().applied().state.level()
     }
 
-    /// The cluster id, once this node has applied the first membership.
+    /// Returns the cluster ID, which is known once the first membership has been applied.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.group.machine().applied().state.cluster_id()
     }
 
-    /// The last elections that were recorded, the oldest first.
+    /// Returns the most recent recorded elections, oldest first.
     pub fn elections(&self) -> Vec<ElectionResult> {
         self.group.machine().applied().state.elections().cloned().collect()
     }
 
-    /// Why that coordinator was elected, if the log has brought its record here.
+    /// Returns the cause of `coordinator`'s election, if its record has been applied on this node.
     pub fn cause_of(&self, coordinator: Leadership) -> Option<Cause> {
         let machine = self.group.machine().applied();
         machine.state.elections().find(|result| result.coordinator == coordinator).map(|result| result.cause)
     }
 
-    /// As leader: for how long no majority has confirmed an entry, not counting the time that its bytes may take. Zero while no entry is
-    /// under way.
+    /// Returns how long the leader has waited for a quorum to acknowledge an entry, excluding the expected transfer
+    /// time. Zero if no entry is in flight.
     pub fn unconfirmed(&self) -> Duration {
         self.proposals.unconfirmed()
     }
 
-    /// For how long the log's disk has been working on a sync without finishing any; zero while nothing waits for it.
+    /// Returns how long the log has waited for an fsync to complete. Zero if none is pending.
     pub fn disk_waits(&self) -> Duration {
         self.syncs.waits(time::now())
     }
@@ -499,7 +511,7 @@ impl RaftNode {
     }
 }
 
-/// Opens the log and the snapshot of a node, or creates them.
+/// Opens or creates a node's log and snapshot stores.
 fn open_stores(node: MemberId, directory: &Path, segment_bytes: usize) -> Result<(LogStore, Machine), RaftError> {
     let (log_directory, snapshot_directory) = (directory.join("log"), directory.join("snapshot"));
     for directory in [&log_directory, &snapshot_directory] {
@@ -521,10 +533,11 @@ fn storage_error(node: MemberId, what: &'static str, path: &Path, error: &io::Er
     }
 }
 
-/// How late a view may report the log's progress. This progress changes several times with every write, and each new view wakes a thread.
+/// Maximum delay before log progress appears in a view. Progress changes several times per write, and every new view
+/// wakes a thread.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(10);
 
-/// Publishes Raft's view whenever it changes, but progress of the log only after [`PROGRESS_PAUSE`]. Ends when Raft has ended.
+/// Publishes view and membership changes until Raft stops. Log progress is throttled to once per [`PROGRESS_PAUSE`].
 async fn watch_metrics(
     group: Group<Tokio>,
     views: watch::Sender<RaftView>,
@@ -536,8 +549,8 @@ async fn watch_metrics(
     let mut last_known = None;
     loop {
         let running = metrics.borrow_watched().running_state.clone();
-        // Publish the membership before the view: a node that learns of a new voter must be able to reach it. Make it anew only if it may
-        // have changed.
+        // Publish the membership before the view, so that a new voter is reachable by the time it appears. Rebuild it
+        // only if it may have changed.
         let known = group.known_memberships();
         if last_known != Some(known) {
             last_known = Some(known);
@@ -565,12 +578,13 @@ async fn watch_metrics(
             tokio::time::sleep(PROGRESS_PAUSE).await;
             metrics.changed().await.is_ok()
         };
-        // New votes, leaders and memberships end the pause.
+        // Vote, leader and membership changes bypass the throttle.
         let is_alive = tokio::select! {
             changed = server.changed() => changed.is_ok(),
             is_alive = progress => is_alive,
         };
-        // When Raft stops, its last metrics say why, and the next round of this loop reports it. After a panic they still say that it runs.
+        // If Raft stopped, its final metrics hold the cause and the next iteration reports it. After a panic, they
+        // still show it as running.
         if !is_alive && metrics.borrow_watched().running_state.is_ok() {
             log::error!("{}", group.stopped(&openraft::errors::Fatal::Panicked));
             fault.send_replace(Some(group.stopped(&openraft::errors::Fatal::Panicked)));
@@ -579,11 +593,11 @@ async fn watch_metrics(
     }
 }
 
-/// How long a change of voters may stay unfinished. After that, the leader that began it is taken to be gone, and the present leader
-/// finishes the change.
+/// Time after which a joint configuration is considered abandoned by the leader that started it. The current leader
+/// then completes the change.
 const UNFINISHED: Duration = Duration::from_secs(1);
 
-/// As leader: finishes changes of the members that an earlier leader has left half done. Ends when Raft has ended.
+/// Completes membership changes that a previous leader left unfinished. Runs until Raft stops.
 async fn finish_changes(group: Group<Tokio>, mut memberships: watch::Receiver<Membership>) {
     while memberships.wait_for(Membership::is_changing).await.is_ok() {
         let begun = group.membership();
@@ -593,7 +607,7 @@ async fn finish_changes(group: Group<Tokio>, mut memberships: watch::Receiver<Me
             && membership == begun
             && let Err(error) = group.finish_change(&membership).await
         {
-            // Every node tries this, and only the leader can succeed.
+            // Every node tries, but only the leader can succeed.
             verbose!("node {}: an unfinished change of members stands: {error}", group.me());
         }
     }

@@ -1,5 +1,4 @@
-//! The network layer that the Raft library calls. It turns the library's calls into our own messages and sends them over any
-//! [`RaftTransport`].
+//! The openraft network adapter. Converts openraft's RPCs to the wire format and sends them over a [`RaftTransport`].
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -30,38 +29,40 @@ use crate::raft::messages::{Append, Chunk, Envelope, Request, Response};
 use crate::raft::types::{Snapshot, Types, Vote};
 use crate::raft::vote_tracker::Ballot;
 
-/// The size of a snapshot's chunks. Each is sent after the answer to the one before.
+/// Size of a snapshot chunk. Each chunk is sent after the previous one is acknowledged.
 const CHUNK_BYTES: usize = 8 << 20;
 
-/// The most entries in one append. A new leader looks for the end of each follower's log by bisection, and each of its probes carries up to
-/// this many entries. The number is small because the new leader's first commit waits for the answers. In a log of 6,000 entries it takes
-/// eight probes; with 300 entries each it would take five. With far fewer, there would be many more probes, and followers would catch up
-/// slowly.
+/// Maximum number of entries per append. A new leader finds each follower's match index by binary search, and each
+/// probe carries up to this many entries. Its first commit waits for those probes, so they should be small. A log of
+/// 6,000 entries takes eight probes, compared with five at 300 entries per append. A much lower limit would need many
+/// more probes and slow down catch-up.
 pub(crate) const MESSAGE_ENTRIES: u64 = 32;
 
-/// How long the answer to an append or a chunk may take, in addition to the time for its bytes. This is long because a slow disk is not a
-/// dead peer; a dead peer's connection closes at once.
+/// Timeout for an append or a snapshot chunk, on top of its transfer time. It is generous so that a slow disk is not
+/// mistaken for a dead peer, whose connection closes immediately anyway.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The slowest rate at which a node installs a snapshot, in bytes per second. The last chunk is answered only when the whole snapshot is
-/// decoded and on disk, so its timeout includes this time.
+/// Assumed minimum rate of snapshot installation. The last chunk is acknowledged only after the whole snapshot is
+/// decoded and on disk, so its timeout includes the installation time.
 const SLOWEST_INSTALLATION: usize = 4 << 20;
 
-/// The pause before an unreachable peer is tried again.
+/// Delay before retrying an unreachable peer.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The longest pause before a snapshot is sent again. It is long because the library reads the snapshot from disk for each attempt.
+/// Maximum backoff between snapshot attempts. It is long because openraft reads the snapshot from disk for every
+/// attempt.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long the news of a commit waits for an append with entries that can carry it. Otherwise a leader with a single writer would send
-/// each commit in a message of its own, just before the next entry. No client waits for this news: followers only apply the entry that much
-/// later. If answers take long, as between distant nodes, the pause is a quarter of that time, because the next entry would have to wait
-/// for the answer to the separate message.
+/// How long a commit notification waits to piggyback on an append with entries. Without this delay, a leader with a
+/// single writer would send every commit in a separate message just before the next entry. Clients are unaffected:
+/// followers only apply the entry slightly later. On high-latency links the delay grows to a quarter of the response
+/// time, because the next entry would otherwise queue behind the separate message.
 const COMMIT_PAUSE: Duration = Duration::from_millis(5);
 
-/// Carries requests to other members. A node implements it with its connections, the simulation with a queue.
+/// Transport for requests to other members. Nodes implement it with network connections, and the simulator with a
+/// queue.
 pub trait RaftTransport: Send + Sync + 'static {
-    /// Sends a request on the connection of `lane`, and waits at most `limit` for the response.
+    /// Sends a request on the connection for `lane` and waits up to `timeout` for the response.
     fn call(
         &self,
         to: MemberId,
@@ -71,38 +72,40 @@ pub trait RaftTransport: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
 }
 
-/// Why a request got no response.
+/// A request that received no response.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransportError {
-    /// There is no connection to that node.
+    /// There is no connection to the node.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The node did not answer in time.
+    /// The node did not respond in time.
     #[error("no answer in time")]
     Timeout,
 }
 
-/// Creates the clients through which the library calls each peer.
+/// Factory for openraft's per-peer clients.
 pub(crate) struct Network {
     pub me: MemberId,
     pub transport: Arc<dyn RaftTransport>,
     pub ballot: Arc<Ballot>,
-    /// Set while this node sends no appends: see `Group::set_silent`.
+    /// While set, this node sends no appends. See `Group::set_silent`.
     pub is_silent: Arc<AtomicBool>,
-    /// How long the latest answer to a heartbeat took, in microseconds.
+    /// Round-trip time of the latest heartbeat.
     pub round_trip_micros: Arc<AtomicU64>,
     pub ways: LinkHealths,
 }
 
-/// For each member, whether this leader's entries get through.
+/// Health of the leader's replication link to each member.
 pub(crate) type LinkHealths = Arc<Mutex<BTreeMap<MemberId, Way>>>;
 
-/// Tells a link that loses entries from a member that is down: heartbeats, which are small, still get through.
+/// Distinguishes a link that drops appends from a member that is down. On such a link, heartbeats still arrive because
+/// they are small.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Way {
-    /// When the member last answered a heartbeat of Raft.
+    /// Time of the member's last response to a Raft heartbeat.
     heartbeat: Moment,
-    /// When an append with entries last failed although a heartbeat was answered meanwhile. `None` once entries arrive again.
+    /// Time of the last append with entries that failed even though a heartbeat succeeded in the meantime. Cleared by a
+    /// successful append.
     pub lost_entries: Option<Moment>,
 }
 
@@ -138,7 +141,7 @@ impl<R: AsyncRuntime> RaftNetworkFactory<Types<R>> for Network {
     }
 }
 
-/// The client through which the library calls one peer.
+/// The RPC client for one peer.
 pub(crate) struct Client {
     me: MemberId,
     to: MemberId,
@@ -147,13 +150,13 @@ pub(crate) struct Client {
     ballot: Arc<Ballot>,
     is_silent: Arc<AtomicBool>,
     ways: LinkHealths,
-    /// How long the peer took to answer the last append, in microseconds.
+    /// Response time of the last append.
     answered_in_micros: Arc<AtomicU64>,
     /// Whether the last append failed because there was no connection.
     is_away: bool,
 }
 
-/// Why a call to another member failed. `Client::rpc_error` translates it for the library.
+/// A failed RPC to another member. `Client::rpc_error` converts it to openraft's error type.
 #[derive(Debug, Error)]
 pub(crate) enum CallError {
     #[error(transparent)]
@@ -207,8 +210,8 @@ impl Client {
         call(self.transport.as_ref(), self.me, self.to, lane, request, limit).await
     }
 
-    /// Fails if an append would be useless, because this leader is silent or the peer is still unreachable. Checked first, because an
-    /// append would read from the log all that the peer has missed.
+    /// Fails if this leader is muted or the peer is still unreachable. Checking first avoids reading all the entries
+    /// the peer has missed from the log.
     async fn may_append(&self) -> Result<(), CallError> {
         if self.is_silent.load(Ordering::Relaxed) {
             return Err(CallError::Silent);
@@ -243,8 +246,8 @@ impl Client {
                 RPCError::Timeout(Timeout { action, id: self.me, target: self.to, timeout: limit })
             }
             CallError::Transport(error) => RPCError::Unreachable(Unreachable::new(&error)),
-            // `Refused` includes "another incarnation of this disk lives here". As `Unreachable`, it makes the library pause before the
-            // next attempt.
+            // Rejections include requests addressed to another incarnation of the node. Reporting `Unreachable` makes
+            // openraft back off before retrying.
             error @ (CallError::Refused { .. } | CallError::Silent) => {
                 RPCError::Unreachable(Unreachable::from_string(error))
             }
@@ -253,11 +256,11 @@ impl Client {
     }
 }
 
-/// The result of one append of a stream.
+/// The result of one append in a stream.
 type Appended<R> = Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>;
 
-/// Passes on `requests`, but fewer of those without entries, which only tell the follower of a commit. Such a request is held for `pause`.
-/// If another one comes meanwhile, that one tells of the same commit or a later one, and replaces it.
+/// Coalesces the requests without entries, which only notify the follower of a commit. Each is held for `delay`. A
+/// request that arrives in that time carries the same or a later commit index and replaces it.
 fn with_few_commits<R, S>(
     requests: S,
     pause: impl Fn() -> Duration + Clone + Send + 'static,
@@ -300,7 +303,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
         }
         let envelope = Envelope { from: self.me, to: self.to, request: Request::Append(Append::from(request)) };
         let bytes = codec::encode(&envelope).map_err(|error| self.rpc_error(error.into(), action, Duration::ZERO))?;
-        // A heartbeat needs no long timeout: if it is lost, the next one replaces it.
+        // Heartbeats use a short timeout, since the next one supersedes a lost one.
         let limit = if self.append_lane == Lane::Lease {
             option.hard_ttl()
         } else {
@@ -332,8 +335,8 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
         let pause = move || COMMIT_PAUSE.max(Duration::from_micros(answered_in.load(Ordering::Relaxed) / 4));
         Box::pin(async move {
             if let Err(error) = self.may_append().await {
-                // The library pauses only when it takes a request from the stream. Here it takes none, and without this pause it would call
-                // again at once.
+                // openraft backs off only when it takes a request from the stream. It takes none here, so without this
+                // delay it would retry in a busy loop.
                 Types::<R>::sleep(UNREACHABLE_PAUSE).await;
                 return Err(self.rpc_error(error, RPCTypes::AppendEntries, ANSWER_TIMEOUT));
             }
@@ -360,7 +363,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
         }
     }
 
-    // Needed because the library's default grants every pre-vote.
+    // openraft's default implementation grants every pre-vote.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types<R>>,

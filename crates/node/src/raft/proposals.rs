@@ -1,13 +1,15 @@
-//! Gathers writes of the ledger into log entries. Writes that wait while one entry is committed go into the next, which also waits a moment
-//! for clients that are expected to write again ([`GroupCommit`]).
+//! Batches ledger writes into log entries. Writes that arrive while an entry is being committed go into the next one,
+//! which also waits briefly for clients that are expected to write again ([`GroupCommit`]).
 //!
-//! So a single write is proposed at once, and hundreds of writes share an entry, its sync and its messages.
+//! A lone write is proposed immediately, while hundreds of concurrent writes share one entry, its fsync and its
+//! messages.
 //!
-//! The writes of one message stay together: in the queue, where they count as one, in the entry, and in the answer.
+//! The writes of one request form a single proposal: they take one queue slot, go into the same entry and get one
+//! response.
 //!
-//! A leader refuses a write if too many others wait for the next entry (`limits.waiting_writes`), not if too many are unanswered. Otherwise
-//! the writes of the entry that is being committed would take all places, and none could wait for the next entry. Under overload that
-//! leaves 0.6 to 0.8 of the capacity instead of 0.9. A second limit, on bytes, counts all unanswered writes.
+//! Backpressure (`limits.waiting_writes`) counts only queued proposals, not those being committed. Otherwise the
+//! in-flight entry would hold every slot and the next batch could not fill, which reduces throughput under overload
+//! from 90% of capacity to 60-80%. A separate byte limit covers both queued and in-flight writes.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -33,31 +35,31 @@ use crate::raft::group::Group;
 use crate::raft::stall_timer::WaitClock;
 use crate::raft::types::{Command, Outcome, Types};
 
-/// The most bytes of unanswered writes: 64 MiB. A single write may exceed it.
+/// Maximum total size of queued and in-flight writes. A single proposal may exceed it.
 const WAITING_BYTES_LIMIT: u64 = 64 << 20;
 
-/// The most writes in one entry, which takes those of any one message.
+/// Maximum number of writes per entry. Large enough for any single request.
 const ENTRY_WRITES: usize = 512;
 const _: () = assert!(OPERATIONS_LIMIT <= ENTRY_WRITES);
 
-/// The most bytes of writes in one entry, which must fit a frame of the node protocol. A single larger write gets an entry of its own.
+/// Maximum size of the writes in one entry, which must fit in a node protocol frame. A larger write gets its own entry.
 const ENTRY_BYTES: u64 = 512 << 10;
 
-/// The most bytes of kept answers to commands on images that changed nothing: 64 MiB, or some 400,000 answers in four minutes. Above this,
-/// new commands on images are refused.
+/// Maximum size of the cached results of no-op image commands: about 400,000 results in four minutes. Above this, new
+/// image commands are rejected.
 const WITHOUT_TRACE_LIMIT_BYTES: u64 = 64 << 20;
 
-/// How long an entry may take to be committed. After that, the writes that wait behind it are refused with "no quorum": they were not
-/// accepted.
+/// If an entry takes longer than this to commit, the writes queued after it are rejected with "no quorum". They were
+/// never proposed.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// How often a leader without writes checks whether a key is due to expire. Otherwise the entries of the writes let keys expire.
+/// Interval at which an idle leader checks for expired keys. Under load, regular entries trigger expiry.
 const EXPIRY_CHECK: Duration = Duration::from_millis(100);
 
-/// How often a node that is about to stop checks whether all writes are answered.
+/// Interval at which a stopping node checks for pending writes.
 const ANSWERED_CHECK: Duration = Duration::from_millis(1);
 
-/// The queue in which writes wait for a log entry. Clones share it.
+/// The queue of writes waiting for a log entry. Clones share the same queue.
 #[derive(Clone)]
 pub(crate) struct Proposals {
     queue: mpsc::Sender<Queued>,
@@ -66,18 +68,18 @@ pub(crate) struct Proposals {
     bytes: Arc<AtomicU64>,
 }
 
-/// Waiting writes, with their slot in the queue. The slot is free again as soon as an entry takes the writes. So others can wait while that
-/// entry is committed, and the log is never idle under overload.
+/// A proposal and its queue slot. The slot is released when the proposal is dequeued, so the queue refills during the
+/// commit and the log never idles under overload.
 type Queued = (Waiting, OwnedSemaphorePermit);
 
-/// The writes of one message, which go into the same entry and are answered together.
+/// The writes of one request, which go into the same entry and get one response.
 struct Waiting {
     writes: Vec<Write>,
     size: CountedBytes,
     answer: oneshot::Sender<Result<Vec<Answer>, ProposeError>>,
 }
 
-/// Counts the bytes of writes among all unanswered ones, until the writes are answered and this is dropped.
+/// A proposal's share of the in-flight byte count, released on drop.
 struct CountedBytes {
     bytes: u64,
     all: Arc<AtomicU64>,
@@ -90,8 +92,8 @@ impl Drop for CountedBytes {
 }
 
 impl Proposals {
-    /// Starts the batcher, which ends when the last clone is dropped. At most `limit` writes may wait for an entry. While the kept answers
-    /// take more than `answers_bytes`, new writes are refused.
+    /// Spawns the batcher, which exits when the last clone is dropped. At most `capacity` proposals can be queued. New
+    /// writes are rejected while the deduplication table exceeds `max_dedup_bytes`.
     pub fn start<R: AsyncRuntime>(
         group: Group<R>,
         cluster_clock: ClusterClock,
@@ -104,27 +106,26 @@ impl Proposals {
         Proposals { queue, confirmations, slots: Arc::new(Semaphore::new(limit)), bytes: Arc::default() }
     }
 
-    /// Whether the queue is full, so that the next write is refused.
+    /// Returns whether the queue is full, in which case the next write is rejected.
     pub fn is_full(&self) -> bool {
         self.slots.available_permits() == 0
     }
 
-    /// For how long no majority has confirmed an entry, not counting the time that its bytes may take. Zero while no entry is under way.
+    /// Returns how long the in-flight entry has waited for a quorum, excluding the expected transfer time. Zero if no
+    /// entry is in flight.
     pub fn unconfirmed(&self) -> Duration {
         self.confirmations.waits(time::now())
     }
 
-    /// Resolves when every write that was taken is answered.
+    /// Waits until every accepted write has completed.
     pub async fn all_answered(&self) {
         while self.bytes.load(Ordering::Relaxed) > 0 {
             tokio::time::sleep(ANSWERED_CHECK).await;
         }
     }
 
-    /// Commits and applies the writes of one message, which count as one among those that wait. They have the size of one request at most.
-    ///
-    /// # Errors
-    /// [`ProposeError`].
+    /// Commits and applies the writes of one request, using a single queue slot. Their total size must not exceed the
+    /// request size limit.
     pub async fn write(&self, writes: Vec<Write>) -> Result<Vec<Answer>, ProposeError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| ProposeError::Overloaded)?;
         let bytes = writes.iter().map(encoded_at_most).sum();
@@ -134,17 +135,17 @@ impl Proposals {
             return Err(ProposeError::Overloaded);
         }
         let (answer, answered) = oneshot::channel();
-        // The slot guarantees that the queue has room. If the queue is closed, waiting for the answer fails.
+        // Holding a slot guarantees capacity. If the queue is closed, the receive below fails.
         let _ = self.queue.try_send((Waiting { writes, size, answer }, slot));
         answered.await.unwrap_or_else(|_| Err(ProposeError::Unknown("raft is stopping".to_owned())))
     }
 }
 
-/// An upper bound for the size of a write in the log.
+/// Returns an upper bound on the encoded size of a write.
 ///
-/// An operation takes its key and value, a tag, two lengths and two numbers of at most 9 bytes. The write adds the request id, the caller
-/// and a length. A command on users or images takes less than 512 bytes, a user's name or the rights of an image not counted. Each right
-/// takes less than 64 bytes.
+/// An operation consists of its key and value, a tag, two lengths and two integers of up to 9 bytes. The write adds the
+/// request ID, the caller and a length. A user or image command takes less than 512 bytes, excluding the user name or
+/// the image's rights. Each right takes less than 64 bytes.
 fn encoded_at_most(write: &Write) -> u64 {
     let operations = write.operations().iter().map(|operation| operation.size_bytes() as u64 + 32);
     let others = match &write.request {
@@ -157,7 +158,7 @@ fn encoded_at_most(write: &Write) -> u64 {
     64 + operations.sum::<u64>() + others
 }
 
-/// Gathers waiting writes into log entries, and hands out the answers.
+/// The task that batches proposals into log entries and returns their results.
 struct Batcher<R: AsyncRuntime> {
     group: Group<R>,
     queue: mpsc::Receiver<Queued>,
@@ -165,20 +166,20 @@ struct Batcher<R: AsyncRuntime> {
     cluster_clock: ClusterClock,
     clock: LeaderClock,
     group_commit: GroupCommit,
-    /// The writes of a message that did not fit the last entry, and go into the next.
+    /// A proposal that did not fit in the previous entry and starts the next batch.
     left_over: Option<Waiting>,
-    /// Measures how long the entry under way has waited for a majority, not counting the time that its bytes may take.
+    /// Tracks how long the in-flight entry has waited for a quorum, excluding the expected transfer time.
     confirmations: Arc<WaitClock>,
-    /// Set if an entry without writes was just applied: more keys may be due to expire.
+    /// Set after an empty entry is applied, since more keys may be due to expire.
     is_expiring: bool,
 }
 
-/// The two times of an entry.
+/// The two timestamps of an entry.
 #[derive(Clone, Copy)]
 struct Times {
-    /// The ledger's time, for spans.
+    /// Ledger time, used for durations.
     stamp: Stamp,
-    /// The date, for signatures and for what expires on a date.
+    /// Cluster wall-clock time, used for signatures and absolute expiry times.
     date: Date,
 }
 
@@ -203,7 +204,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         }
     }
 
-    /// Makes one entry after the other, until nobody can send a write any more.
+    /// Commits one batch at a time until all senders are dropped.
     async fn run(mut self) {
         loop {
             match self.next(if self.is_expiring { Duration::ZERO } else { EXPIRY_CHECK }).await {
@@ -211,7 +212,8 @@ impl<R: AsyncRuntime> Batcher<R> {
                     let mut taken = self.gather(first).await;
                     let times = self.times(&mut taken);
                     if taken.is_empty() {
-                        // All writes were refused because the memory for answers is full. Only time makes room there.
+                        // The deduplication table is full and every write was rejected. Only advancing time evicts its
+                        // results.
                         self.advance_time().await;
                     } else {
                         self.commit(times, taken).await;
@@ -223,12 +225,12 @@ impl<R: AsyncRuntime> Batcher<R> {
         }
     }
 
-    /// The next write, if one waits.
+    /// Dequeues the next proposal without waiting.
     fn take_waiting(&mut self) -> Option<Waiting> {
         self.left_over.take().or_else(|| self.queue.try_recv().ok().map(|(waiting, _)| waiting))
     }
 
-    /// Waits until a write arrives, at most for `pause`. Returns `None` at once if no write can come any more.
+    /// Waits up to `timeout` for a proposal. Returns `None` immediately if the queue is closed.
     async fn next(&mut self, pause: Duration) -> Option<Waiting> {
         if let Some(waiting) = self.take_waiting() {
             return Some(waiting);
@@ -237,7 +239,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         received.ok().flatten().map(|(waiting, _)| waiting)
     }
 
-    /// Gathers the writes of the next entry: the first one, all that wait, and those that are expected in a moment.
+    /// Collects a batch: `first`, all queued proposals, and any that arrive within the group commit window.
     async fn gather(&mut self, first: Waiting) -> Vec<Waiting> {
         let (mut writes, mut bytes) = (first.writes.len(), first.size.bytes);
         let mut taken = vec![first];
@@ -261,7 +263,8 @@ impl<R: AsyncRuntime> Batcher<R> {
         taken
     }
 
-    /// Returns the times of the next entry. Refuses and removes those of its writes whose answers do not fit the memory for answers.
+    /// Rejects and removes the proposals whose results would not fit in the deduplication table, and returns the
+    /// timestamps for the next entry.
     fn times(&mut self, taken: &mut Vec<Waiting>) -> Times {
         let limit = self.answers_bytes;
         self.read(|ledger, times, leads| {
@@ -281,7 +284,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         })
     }
 
-    /// Calls `read` with the ledger, the times that this node would give the next entry, and whether this node leads.
+    /// Calls the closure with the ledger, the timestamps for the next entry, and whether this node is the leader.
     fn read<T>(&mut self, read: impl FnOnce(&Ledger, Times, bool) -> T) -> T {
         let (leads, term) = {
             let metrics = self.group.raft().server_metrics();
@@ -289,20 +292,20 @@ impl<R: AsyncRuntime> Batcher<R> {
             (metrics.state == ServerState::Leader, Term(metrics.vote.leader_id().term))
         };
         if !leads {
-            // Forget the time of the last leadership here. When the next one begins, the metrics may still show the old term.
+            // Reset the clock now, because the metrics may still show the old term when this node next becomes leader.
             self.clock = LeaderClock::default();
         }
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
         let known = self.cluster_clock.date(ledger.date());
-        // Before a majority's clocks are known, this node's own clock serves for the stamp, where a wrong clock hardly matters. It must not
-        // set the date, because the ledger's date never goes back.
+        // Until the quorum time is known, the local clock drives ledger time, where skew has little effect. It must not
+        // set the wall-clock timestamp, which can never move backward.
         let wall = known.unwrap_or_else(|| Date(time::unix_millis()));
         let stamp = self.clock.stamp(term, time::now(), Stamp(wall.0), ledger.stamp());
         read(ledger, Times { stamp, date: known.unwrap_or(ledger.date()) }, leads)
     }
 
-    /// Commits an entry with these writes, and hands out their answers. Without writes, the entry only advances the ledger's time.
+    /// Commits a batch as one entry and sends the results. An empty batch only advances the ledger time.
     async fn commit(&mut self, Times { stamp, date }: Times, taken: Vec<Waiting>) {
         let bytes: u64 = taken.iter().map(|waiting| waiting.size.bytes).sum();
         let mut writes = Vec::new();
@@ -331,7 +334,7 @@ impl<R: AsyncRuntime> Batcher<R> {
             Ok(Outcome::Answered(answers)) => {
                 let mut answers = answers.into_iter();
                 for (waiter, writes, _) in waiters {
-                    // If the receiver is gone, the caller has given up.
+                    // The caller may have dropped the receiver.
                     let _ = waiter.send(Ok(answers.by_ref().take(writes).collect()));
                 }
             }
@@ -344,18 +347,18 @@ impl<R: AsyncRuntime> Batcher<R> {
         }
     }
 
-    /// Refuses all waiting writes, because the entry before them is stalled.
+    /// Rejects all queued proposals because the in-flight entry is stalled.
     fn refuse_waiting(&mut self) {
         let why = self.group.must_lead().err().unwrap_or(ProposeError::NoQuorum);
         while let Some(waiting) = self.take_waiting() {
-            // If the receiver is gone, the caller has given up.
+            // The caller may have dropped the receiver.
             let _ = waiting.answer.send(Err(why.clone()));
         }
     }
 
-    /// Advances the ledger's time with an entry of its own, if that is needed. Usually the entries of writes do that.
+    /// Commits an empty entry to advance the ledger time, if needed. Under load, regular entries advance it.
     async fn advance_time(&mut self) {
-        // The clients that were answered last are not expected to write again at once.
+        // The clients of the previous batch are no longer expected to write again soon.
         self.group_commit = GroupCommit::default();
         self.is_expiring = false;
         if let Some(times) = self.times_without_writes() {
@@ -363,8 +366,8 @@ impl<R: AsyncRuntime> Batcher<R> {
         }
     }
 
-    /// As leader: the times of an entry without writes. `None` if none is needed: nothing is due to expire, and the ledger's time is at
-    /// most [`IDLE_MS`] old or nothing waits for it.
+    /// Returns the timestamps for an empty entry if the leader needs one: either something is due to expire, or
+    /// something depends on the ledger time and it is at least [`IDLE_MS`] old.
     fn times_without_writes(&mut self) -> Option<Times> {
         self.read(|ledger, times, leads| {
             let is_idle = ledger.waits_for_time() && times.stamp.0 >= ledger.stamp().0 + IDLE_MS;
@@ -374,12 +377,12 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 }
 
-/// Refuses and removes the messages whose answers would take more memory.
+/// Rejects and removes the proposals that would grow the deduplication table.
 fn refuse_new(taken: &mut Vec<Waiting>, needs_no_room: impl Fn(&Write) -> bool) {
     let (known, new): (Vec<_>, Vec<_>) = taken.drain(..).partition(|waiting| waiting.writes.iter().all(&needs_no_room));
     *taken = known;
     for waiting in new {
-        // If the receiver is gone, the caller has given up.
+        // The caller may have dropped the receiver.
         let _ = waiting.answer.send(Err(ProposeError::Overloaded));
     }
 }
@@ -435,7 +438,7 @@ mod tests {
         KvOperation::Add { key: Bytes::from_static(b"k"), by: 1, floor: None }
     }
 
-    /// An entry with more operations than any real one can still be decoded, by a follower or after a restart.
+    /// Followers and restarted nodes must be able to decode an entry with more operations than any real one.
     #[test]
     fn an_entry_of_very_many_operations_can_be_decoded() {
         let write = Write::kv(RequestId([1; 16]), vec![add(); 256]);

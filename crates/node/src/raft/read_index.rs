@@ -1,7 +1,7 @@
-//! Linearizable reads share the question to the other members whether this node still leads.
+//! Batches the ReadIndex rounds of concurrent linearizable reads.
 //!
-//! A read may only trust the answer to a question that was asked after the read arrived. So the reads that arrive while a question is under
-//! way wait for the next one together. With hundreds of readers, a question costs each of them next to nothing.
+//! A read can rely only on a round that started after it arrived, so the reads that arrive during a round share the
+//! next one. With hundreds of readers, the cost per read is negligible.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +15,24 @@ use tokio::task::yield_now;
 
 use crate::raft::error::ProposeError;
 
-/// How long a question may hold up the next one. Its answer may be lost with a connection, and then only a new question brings one.
+/// How long a round in flight can delay the next one. Its response may be lost with a connection, in which case only a
+/// new round makes progress.
 const TURN: Duration = Duration::from_millis(50);
 
-/// What comes of a question, for all reads that wait for it.
+/// The result of a round, shared by all reads in its batch.
 type Answer = Shared<oneshot::Receiver<Result<(), ProposeError>>>;
 
-/// The questions of one node. Clones share them.
+/// A node's ReadIndex batching state. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct LeadChecks {
-    /// The question that is asked next. Reads may still join it.
+    /// The next round, which reads can still join.
     next: Arc<Mutex<Option<Answer>>>,
-    /// Locked while a question is under way, for others at most for [`TURN`].
+    /// Held while a round is in flight. The next round waits at most [`TURN`] for it.
     turn: Arc<futures::lock::Mutex<()>>,
 }
 
 impl LeadChecks {
-    /// Waits for the answer to a question that begins after this call. `ask` is called unless another read has brought such a question.
+    /// Waits for the result of a round that starts after this call. Calls `ask` only if no such round is pending yet.
     pub async fn share<R: AsyncRuntime, F>(&self, ask: impl FnOnce() -> F + Send + 'static) -> Result<(), ProposeError>
     where
         F: Future<Output = Result<(), ProposeError>> + Send,
@@ -39,21 +40,21 @@ impl LeadChecks {
         let begin = || {
             let (answer, answered) = oneshot::channel();
             let checks = self.clone();
-            // A task on the thread of this read: it wakes the others there, which costs less than if Raft woke each of them. No thread that
-            // serves reads computes for long.
+            // Spawn on this read's thread: waking the other reads locally is cheaper than having Raft wake each one.
+            // Threads that serve reads are never CPU-bound for long.
             drop(R::spawn(async move {
                 let _turn = R::timeout(TURN, checks.turn.lock()).await;
-                // The reads that have arrived, but had no turn on this thread yet, may join.
+                // Let reads that have arrived but have not been polled yet join the batch.
                 yield_now().await;
                 checks.next.lock().take();
-                // An error means that all readers have given up.
+                // An error means that all readers have been dropped.
                 let _ = answer.send(ask().await);
             }));
             answered.shared()
         };
         let answer = {
             let mut next = self.next.lock();
-            // A question that is over before it began was lost with its thread.
+            // A round that resolved before it started was dropped with its runtime.
             next.take_if(|lost| lost.peek().is_some());
             next.get_or_insert_with(begin).clone()
         };
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
     use crate::raft::types::Tokio;
 
-    /// An HTTP server may stop before the node does, and takes its tasks with it.
+    /// An HTTP server can stop before the node does, dropping its tasks.
     #[test]
     fn a_question_that_was_lost_with_its_thread_is_asked_anew() {
         let checks = LeadChecks::default();
@@ -81,7 +82,7 @@ mod tests {
         assert_eq!(runtime().block_on(read()), Ok(()));
     }
 
-    /// Reads that arrive during a question must not trust its answer: the lead may have been lost before they came.
+    /// Reads that arrive during a round must not use its result: leadership may have been lost before they arrived.
     #[tokio::test]
     async fn reads_share_only_a_question_that_begins_after_they_came() {
         let (checks, asked) = (LeadChecks::default(), Arc::<AtomicU32>::default());
@@ -102,7 +103,7 @@ mod tests {
         let mut later = Box::pin(join_all(reads));
         assert!((&mut later).now_or_never().is_none());
         for answer in answers {
-            // Those who joined another question have dropped their own.
+            // Reads that joined an existing round have dropped their receivers.
             let _ = answer.send(());
         }
         assert_eq!(first.await, Ok(()));

@@ -1,5 +1,5 @@
-//! A copy of the replicated state that leaves its node: for a backup, or to let a cluster go on with one member after a majority of its
-//! disks is lost.
+//! An exported copy of the replicated state, used for backups and for restoring a single-member cluster after a
+//! majority of the disks is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,14 +18,14 @@ use super::state_machine::Applied;
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tokio, Types, Vote, position};
 use super::{RaftError, RaftNode, open_stores, storage_error};
 
-/// The replicated state, with its place in the log and the members of its cluster.
+/// The replicated state, with its log position and cluster membership.
 #[derive(Clone, Debug)]
 pub struct Replica {
-    /// The position of the last log entry that is in the state.
+    /// Position of the last applied entry.
     pub position: LogPosition,
-    /// The members of the cluster, and where each is found.
+    /// The cluster members and their addresses.
     pub members: BTreeMap<MemberId, Place>,
-    /// The members that vote. A backup does not record them: in a replica that was read from one, all members vote.
+    /// The voting members. Backups do not record roles, so every member of a replica read from a backup is a voter.
     pub voters: BTreeSet<MemberId>,
     state: State,
 }
@@ -38,17 +38,17 @@ impl From<Applied> for Replica {
 }
 
 impl RaftNode {
-    /// Returns a copy of what this node has applied. This is cheap: only a few pointers are copied.
+    /// Returns a copy of the applied state. This is cheap because only a few pointers are copied.
     pub fn replica(&self) -> Replica {
         self.group().machine().applied().clone().into()
     }
 }
 
 impl Replica {
-    /// Reads the state from the bytes in a backup.
+    /// Decodes a replica from the state stored in a backup.
     ///
     /// # Errors
-    /// The bytes are not an encoded state.
+    /// Fails if `state` is not a valid encoded state.
     pub fn read(
         position: LogPosition,
         members: BTreeMap<MemberId, Place>,
@@ -58,12 +58,12 @@ impl Replica {
         Ok(Replica { position, members, voters, state: State::from_snapshot(state)? })
     }
 
-    /// Reads the state of a stopped node from its `directory`: the snapshot, and every entry in the log behind it. An entry counts even if
-    /// it is not known to be committed, because a client may have been told that it is. The log is repaired as at each start, and otherwise
-    /// stays as it is.
+    /// Loads a stopped node's state from `directory` by applying every log entry on top of the snapshot. Entries not
+    /// known to be committed are included, because they may have been acknowledged to a client. The log is not modified
+    /// except by normal crash recovery.
     ///
     /// # Errors
-    /// [`RaftError::Directory`], [`RaftError::Corrupt`].
+    /// Returns [`RaftError::Directory`] on I/O errors, or [`RaftError::Corrupt`].
     pub async fn of_stopped(node: MemberId, directory: &Path) -> Result<Replica, RaftError> {
         let (mut log, mut machine) = open_stores(node, directory, SEGMENT_BYTES)?;
         let damaged = |error| storage_error(node, "read", directory, &error);
@@ -85,15 +85,15 @@ impl Replica {
         Ok(applied.into())
     }
 
-    /// Writes the log and the snapshot with which the member `heir` goes on from this state, as the only member. The `directory` must not
-    /// have any yet. All other members count as removed.
+    /// Writes a log and snapshot that start a cluster from this state with `member` as its only member. All other
+    /// members are marked as removed. `directory` must not already contain a log or snapshot.
     ///
     /// # Errors
-    /// [`RaftError::Directory`].
+    /// Returns [`RaftError::Directory`] on I/O errors.
     pub async fn leave_to(mut self, heir: MemberId, place: Place, directory: &Path) -> Result<(), RaftError> {
         let failed = |error| storage_error(heir, "write", directory, &error);
         self.state.leave_to(&self.members.into_keys().collect(), heir, place.since_unix_ms.unwrap_or_default());
-        // The snapshot looks as if one more entry, in a term of its own, had made `heir` the only member.
+        // Simulate one more entry, in a new term, that makes `member` the sole member.
         let term = self.position.term.0 + 1;
         let last = LogId::new_term_index(term, self.position.length);
         let membership = Membership::new(vec![[heir].into()], BTreeMap::from([(heir, place)]));
@@ -103,22 +103,22 @@ impl Replica {
         let state = codec::encode_snapshot(&self.state).map_err(|error| failed(std::io::Error::other(error)))?;
         drop(self.state);
         let (mut log, machine) = open_stores(heir, directory, SEGMENT_BYTES)?;
-        // The last entry's term must not be later than the node's vote.
+        // The vote's term must be at least the last entry's term.
         log.save_vote(&Vote::new(term, heir)).await.map_err(failed)?;
         machine.save(&meta, &state).map_err(failed)
     }
 
-    /// The cluster id, if the cluster has begun.
+    /// Returns the cluster ID, or `None` if the cluster was never initialized.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.state.cluster_id()
     }
 
-    /// Users, rights, keys and values.
+    /// Returns the ledger: users, rights and key-value data.
     pub fn ledger(&self) -> &Ledger {
         self.state.ledger()
     }
 
-    /// The whole state, to be encoded.
+    /// Returns the full state for encoding.
     pub fn state(&self) -> &State {
         &self.state
     }

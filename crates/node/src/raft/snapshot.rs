@@ -1,16 +1,16 @@
-//! The snapshot on disk: one file, which is replaced as a whole. It is synced before the log that it covers is purged.
+//! Snapshot storage: a single file that is replaced atomically and synced before the log it covers is purged.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// The first bytes of a snapshot file; the last of them is the version of the format. Behind them stand the BLAKE3-256 hash of everything
-/// that follows it, the length of the description (`u32`, big endian), the description and the state.
+/// Magic bytes at the start of a snapshot file. The last byte is the format version. They are followed by the
+/// BLAKE3-256 hash of the rest of the file, the metadata length (big-endian `u32`), the metadata and the state.
 const MAGIC: [u8; 8] = *b"ICSNAP\0\x03";
 const HASH_BYTES: usize = 32;
 const LENGTH_BYTES: usize = 4;
 
-/// A snapshot as it is stored.
+/// An encoded snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSnapshot {
     /// The encoded `SnapshotMeta`: the last entry and the last membership that the snapshot covers.
@@ -19,41 +19,35 @@ pub struct StoredSnapshot {
     pub state: Vec<u8>,
 }
 
-/// Keeps the latest snapshot: on disk in a node, in memory in the simulation.
+/// Storage for the latest snapshot. Nodes use a file, and the simulator uses memory.
 pub trait SnapshotStore: Send + Sync + 'static {
-    /// Replaces the latest snapshot. Once this returns, the new one survives a power cut.
-    ///
-    /// # Errors
-    /// I/O errors of the system.
+    /// Replaces the stored snapshot. The new one is durable when this returns.
     fn save(&self, description: &[u8], state: &[u8]) -> io::Result<()>;
 
-    /// The latest snapshot.
+    /// Loads the stored snapshot, if any.
     ///
     /// # Errors
-    /// I/O errors of the system; `InvalidData` if the snapshot is damaged.
+    /// Returns `InvalidData` if the snapshot is corrupt, or any underlying I/O error.
     fn load(&self) -> io::Result<Option<StoredSnapshot>>;
 }
 
-/// A snapshot file in a directory.
+/// A [`SnapshotStore`] backed by a file.
 #[derive(Debug)]
 pub struct FileSnapshots {
     directory: PathBuf,
 }
 
 impl FileSnapshots {
-    /// Opens an existing directory, and cleans up after a crash.
-    ///
-    /// # Errors
-    /// I/O errors of the system.
+    /// Opens an existing directory and cleans up after a crash.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let snapshots = FileSnapshots { directory: directory.to_owned() };
-        // A half-written snapshot is useless and takes space.
+        // Remove any partially written snapshot to reclaim its space.
         match fs::remove_file(snapshots.unfinished()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        // A killed process may have renamed a snapshot into place without syncing the directory. From now on the log relies on that
-        // snapshot.
+        // A killed process may have renamed a snapshot into place without syncing the directory. Sync it before the log
+        // relies on that snapshot.
         File::open(directory)?.sync_all()?;
         Ok(snapshots)
     }
@@ -62,7 +56,7 @@ impl FileSnapshots {
         self.directory.join("snapshot")
     }
 
-    /// The file of the next snapshot while it is being written.
+    /// Returns the path at which a new snapshot is written before being renamed.
     fn unfinished(&self) -> PathBuf {
         self.directory.join("snapshot.new")
     }
@@ -104,7 +98,7 @@ impl SnapshotStore for FileSnapshots {
         let mut hasher = blake3::Hasher::new();
         hasher.update(length);
         let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
-        // The file is read to its end, in two parts. So nothing is allocated by `length` before the hash has confirmed it.
+        // `length` is untrusted until the hash is verified, so do not preallocate from it.
         let mut description = Vec::new();
         (&file).take(length).read_to_end(&mut description)?;
         let mut state = Vec::new();
@@ -127,7 +121,7 @@ mod tests {
         assert_eq!(store.load().unwrap(), None);
         store.save(b"one", b"first").unwrap();
         store.save(b"two", b"second").unwrap();
-        // A crash during the next `save` leaves this file behind.
+        // Simulate a crash during the next save.
         fs::write(store.unfinished(), b"half").unwrap();
         let store = FileSnapshots::open(directory.path()).unwrap();
         let second = StoredSnapshot { description: b"two".to_vec(), state: b"second".to_vec() };

@@ -1,5 +1,4 @@
-//! Measures how long this node has waited for something that gives no sign when it stalls: a sync of the disk, or a majority's answer to an
-//! entry.
+//! A timer for detecting operations that stall without an error, such as an fsync or a quorum acknowledgment.
 
 use std::time::Duration;
 
@@ -8,14 +7,14 @@ use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub struct WaitClock {
-    /// When the present wait began, or `None` while there is none.
+    /// Start of the current wait, or `None` if the timer is stopped.
     since: Mutex<Option<Moment>>,
-    /// How many waits have ended, and how long they took together.
+    /// Number and total duration of the recorded waits.
     ended: Mutex<(u64, Duration)>,
 }
 
 impl WaitClock {
-    /// Starts a wait, or restarts it. `now` may lie in the future: the wait counts from then on.
+    /// Starts or restarts the timer. `now` may be in the future, in which case timing starts then.
     pub fn begin(&self, now: Moment) {
         *self.since() = Some(now);
     }
@@ -24,7 +23,7 @@ impl WaitClock {
         *self.since() = None;
     }
 
-    /// Ends the present wait, and counts it.
+    /// Stops the timer and adds the wait to the totals.
     pub fn count(&self, now: Moment) {
         if let Some(since) = self.since().take() {
             let mut ended = self.ended.lock();
@@ -32,12 +31,12 @@ impl WaitClock {
         }
     }
 
-    /// How many waits were counted, and how long they took together.
+    /// Returns the number and total duration of the recorded waits.
     pub fn counted(&self) -> (u64, Duration) {
         *self.ended.lock()
     }
 
-    /// How long the present wait has lasted; zero if there is none.
+    /// Returns the duration of the current wait, or zero if the timer is stopped.
     pub fn waits(&self, now: Moment) -> Duration {
         self.since().map_or(Duration::ZERO, |since| now.since(since))
     }

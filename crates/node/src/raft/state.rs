@@ -1,4 +1,4 @@
-//! The replicated state: pure, the same on every node that has applied the same entries.
+//! The pure replicated state, which is identical on every node that has applied the same entries.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,10 +13,10 @@ use serde::{Serialize, Serializer};
 
 use crate::raft::types::{Command, Outcome};
 
-/// How many elections the state remembers.
+/// Number of elections retained in the state.
 pub const ELECTIONS_LIMIT: usize = 64;
 
-/// How many removed members the state remembers.
+/// Number of removed members retained in the state.
 pub const REMOVED_LIMIT: usize = 1024;
 
 /// The result of applying the log's entries in order.
@@ -26,24 +26,24 @@ pub struct State {
     cluster_id: Option<ClusterId>,
     elections: VecDeque<ElectionResult>,
     ledger: Ledger,
-    /// The last [`REMOVED_LIMIT`] incarnations that were removed from the membership. If one of them still calls, it is told that it was
-    /// removed, and stops. None may join again.
+    /// The last [`REMOVED_LIMIT`] incarnations removed from the membership. If one of them connects, it is notified of
+    /// its removal and stops. None of them can rejoin.
     removed: VecDeque<MemberId>,
 }
 
-/// The content of a snapshot from before the ledger had letters. Today's snapshots begin with the same fields.
+/// The snapshot format that predates the inbox. Current snapshots start with the same fields.
 type WithoutLetters = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
-/// The snapshot formats of the frozen levels. Level 9 appends [`Withdrawals`] to that of level 8.
+/// Snapshot formats of the frozen cluster versions. Version 9 appends [`Withdrawals`] to the version 8 format.
 type Level7 = (WithoutLetters, Letters);
 type Level8 = (u8, Level, Level7, Kept, Links, Resets);
 
-/// The first byte of a snapshot that names its level, which comes next. A snapshot of level 7 names none: it begins with 0 or 1, which says
-/// whether there is a cluster id.
+/// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
+/// they start with 0 or 1, the `Option` tag of the cluster ID.
 const NAMES_LEVEL: u8 = 2;
 
-/// Encodes the state in the form of the cluster's level, not of this program. So all nodes have the same snapshots and the same hash,
-/// whatever their releases.
+/// Encodes the state in the format of the cluster version rather than this binary's newest format, so that nodes on
+/// different releases produce identical snapshots and hashes.
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let State { level, cluster_id, elections, ledger, removed } = self;
@@ -60,14 +60,14 @@ impl Serialize for State {
 }
 
 impl State {
-    /// Reads a snapshot, also one from before the ledger had letters.
+    /// Decodes a snapshot of any supported format, including the one that predates the inbox.
     ///
     /// # Errors
-    /// The bytes are not an encoded state, or belong to a level that this program does not know.
+    /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<State, CodecError> {
         let (level_8, withdrawals): (Level8, Withdrawals) = match *bytes {
             [NAMES_LEVEL, level, ..] => match Level(level.into()) {
-                // Check the level first: the rest of a newer snapshot has an unknown format.
+                // Check the version first, because the rest of a newer snapshot has an unknown format.
                 level if level > newest_level() => {
                     return Err(CodecError::Malformed(format!("it is the state of {level}")));
                 }
@@ -87,9 +87,7 @@ impl State {
         Ok(State { level, cluster_id, elections, ledger: ledger.with_withdrawals(withdrawals), removed })
     }
 
-    /// Applies the command of log entry number `commit`, counted from 1.
-    ///
-    /// Adds what the command changes in the ledger to `changes`.
+    /// Applies the command of log entry `commit` (1-based) and appends the resulting ledger changes to `changes`.
     pub fn apply(&mut self, commit: u64, command: Command, changes: &mut Vec<Change>) -> Outcome {
         match command {
             Command::ProveLeadership => Outcome::Recorded,
@@ -114,7 +112,7 @@ impl State {
             }
             Command::Level(level) => {
                 if self.level < Level::WITHDRAWALS && level >= Level::WITHDRAWALS {
-                    // Replicas may differ in this table until now, because older snapshots omit it.
+                    // Older snapshots omit this table, so replicas may have diverged. Reset it.
                     self.ledger = self.ledger.clone().with_withdrawals(Withdrawals::default());
                 }
                 self.level = self.level.max(level);
@@ -123,8 +121,8 @@ impl State {
         }
     }
 
-    /// Records that the members were `before` and are `now`. The first membership determines the cluster id, for good. Members that are
-    /// gone are remembered as removed.
+    /// Records a membership change and marks departed members as removed. The first membership permanently determines
+    /// the cluster ID.
     pub fn apply_membership(&mut self, before: &BTreeSet<MemberId>, now: &BTreeSet<MemberId>) {
         self.cluster_id.get_or_insert_with(|| cluster_id(now));
         self.removed.extend(before.difference(now));
@@ -132,24 +130,24 @@ impl State {
         self.removed.drain(..over);
     }
 
-    /// Lets a cluster go on from this state with `heir` as its only member. What came after this state is lost, so the ledger skips the
-    /// revisions that it may have had.
+    /// Makes `member` the only member, for disaster recovery. Any later history is lost, so the ledger skips the
+    /// revisions that it may have used.
     pub fn leave_to(&mut self, former: &BTreeSet<MemberId>, heir: MemberId, unix_ms: u64) {
         self.apply_membership(former, &[heir].into());
         self.ledger.skip_lost_revisions(unix_ms);
     }
 
-    /// The incarnations that were removed from the membership, as far as the state remembers them.
+    /// Returns the most recently removed incarnations.
     pub fn removed(&self) -> impl Iterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
-    /// The cluster's level. What a later level brings must not be sent, logged or stored yet.
+    /// Returns the cluster version. Features of a later version must not be sent, logged or stored yet.
     pub fn level(&self) -> Level {
         self.level
     }
 
-    /// The cluster id, once the first membership is applied.
+    /// Returns the cluster ID, which is known once the first membership has been applied.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
     }
@@ -158,13 +156,14 @@ impl State {
         &self.ledger
     }
 
-    /// The last elections, the oldest first.
+    /// Returns the most recent elections, oldest first.
     pub fn elections(&self) -> impl Iterator<Item = &ElectionResult> {
         self.elections.iter()
     }
 }
 
-/// BLAKE3-256 of the members in ascending order, each as node id (2 bytes) and incarnation (8 bytes), big endian.
+/// Computes the BLAKE3-256 hash of the sorted members, each encoded as a big-endian node ID (2 bytes) and incarnation
+/// (8 bytes).
 fn cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 cluster id");
     for member in voters {
@@ -203,7 +202,7 @@ mod tests {
         assert_ne!(reset.cluster_id(), name, "members with other incarnations form another cluster");
     }
 
-    /// The memory of removed members is bounded, and the last ones stay.
+    /// The oldest entries are evicted first.
     #[test]
     fn removed_members_are_remembered_up_to_a_limit() {
         let mut state = State::default();
@@ -227,7 +226,7 @@ mod tests {
         assert!(State::from_snapshot(&today[..today.len() - 1]).is_err());
     }
 
-    /// The level is never lowered, and a snapshot keeps it.
+    /// The cluster version never decreases and survives a snapshot round trip.
     #[test]
     fn a_snapshot_has_the_form_of_the_clusters_level() {
         let mut state = State::default();

@@ -1,4 +1,4 @@
-//! The state machine, in the form that the Raft library calls: applies log entries to the pure [`State`], and makes and installs snapshots.
+//! The openraft state machine adapter. Applies log entries to the pure [`State`], and builds and installs snapshots.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,32 +19,32 @@ use crate::raft::snapshot::SnapshotStore;
 use crate::raft::state::State;
 use crate::raft::types::{Command, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
 
-/// The state machine of one node. Clones share it.
+/// A node's Raft state machine. Clones share the same state.
 #[derive(Clone)]
 pub struct Machine {
     applied: Arc<Mutex<Applied>>,
     feed: Feed,
     snapshots: Arc<dyn SnapshotStore>,
-    /// The last entry that the stored snapshot covers. Locked while the next snapshot is stored.
+    /// The last entry covered by the stored snapshot. The lock is held while a snapshot is saved.
     stored: Arc<Mutex<Option<LogId>>>,
 }
 
-/// The state, and the last entry that is in it.
+/// The replicated state and the log position it reflects.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Applied {
-    /// The last entry applied.
+    /// The last applied entry.
     pub last: Option<LogId>,
-    /// The last membership applied.
+    /// The last applied membership.
     pub membership: StoredMembership,
-    /// The result of all entries up to `last`.
+    /// The state after applying all entries up to the last applied one.
     pub state: State,
 }
 
 impl Machine {
-    /// Starts from the latest snapshot, if there is one.
+    /// Restores the state machine from the latest snapshot, if any.
     ///
     /// # Errors
-    /// The store's, or `InvalidData`.
+    /// Returns any error from the snapshot store, or `InvalidData` if the snapshot cannot be decoded.
     pub fn load(snapshots: Arc<dyn SnapshotStore>) -> io::Result<Machine> {
         let applied = match load(snapshots.as_ref())? {
             Some(snapshot) => Applied {
@@ -59,7 +59,7 @@ impl Machine {
         Ok(Machine { applied: Arc::new(Mutex::new(applied)), feed, snapshots, stored })
     }
 
-    /// Locks the state as applied so far. Hold the lock briefly: no entry is applied meanwhile.
+    /// Locks the applied state. Hold the lock briefly, because it blocks applying entries.
     pub fn applied(&self) -> MutexGuard<'_, Applied> {
         self.applied.lock()
     }
@@ -68,8 +68,8 @@ impl Machine {
         &self.feed
     }
 
-    /// Stores a snapshot unless a later one is stored already. While this one was made, the leader may have sent a later one, and the log
-    /// may be purged up to that.
+    /// Saves a snapshot unless a newer one is already stored. While this one was being built, the leader may have sent
+    /// a newer one, and the log may have been purged up to it.
     pub(super) fn save(&self, meta: &SnapshotMeta, state: &[u8]) -> io::Result<()> {
         let mut stored = self.stored.lock();
         if meta.last_log_id >= *stored {
@@ -79,7 +79,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Makes and stores a snapshot of the state as applied now.
+    /// Builds and saves a snapshot of the current applied state.
     fn snapshot(&self) -> io::Result<Snapshot> {
         let applied = self.applied().clone();
         let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
@@ -95,8 +95,8 @@ fn load(snapshots: &dyn SnapshotStore) -> io::Result<Option<Snapshot>> {
     Ok(Some(Snapshot { meta, snapshot: stored.state }))
 }
 
-/// Runs work that takes long for a large ledger on a thread of its own, because heartbeats and Raft share the main thread. Without tokio,
-/// as in the simulation, runs it right here.
+/// Runs `work` on the blocking pool, because it can be slow for a large ledger and would stall heartbeats and Raft on
+/// the main thread. Runs it inline if there is no tokio runtime, as in the simulator.
 async fn in_background<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     match tokio::runtime::Handle::try_current() {
         Ok(runtime) => runtime.spawn_blocking(work).await.map_err(io::Error::other)?,
@@ -108,7 +108,8 @@ fn invalid(error: CodecError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// The error for a state that is too large for a snapshot. The limits of the ledger and of its kept answers are there to prevent it.
+/// Builds the error for a state that exceeds the snapshot size limit. The limits on the ledger and its deduplication
+/// table should prevent this.
 fn too_large(error: CodecError) -> io::Error {
     let what = format!(
         "the state does not fit a snapshot, the disk is sound: {error}; lower limits.ledger_mib and delete keys"
@@ -135,7 +136,8 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for Machine {
                 let mut applied = self.applied();
                 applied.last = Some(entry.log_id);
                 match entry.payload {
-                    // This program is too old for the cluster's level: it would carry out later commands differently from the other nodes.
+                    // This binary is older than the cluster version and would apply later commands differently from the
+                    // other nodes.
                     EntryPayload::Normal(Command::Level(cluster)) if cluster > newest_level() => {
                         return Err(io::Error::new(io::ErrorKind::Unsupported, OtherLevel::TooOldHere { cluster }));
                     }
@@ -170,7 +172,7 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for Machine {
         let (machine, covers) = (self.clone(), meta.clone());
         let state = in_background(move || {
             let state = State::from_snapshot(&snapshot).map_err(invalid)?;
-            // Store it first: the library purges the log that the snapshot replaces as soon as this method returns.
+            // Save first: openraft purges the log covered by the snapshot as soon as this method returns.
             machine.save(&covers, &snapshot).map(|()| state)
         });
         let state = state.await?;

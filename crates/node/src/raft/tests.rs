@@ -1,4 +1,4 @@
-//! Runs the library's conformance suite on our stores, and tests what the suite does not check.
+//! Runs openraft's storage conformance suite, plus tests for behavior it does not cover.
 
 use std::io;
 use std::path::Path;
@@ -48,7 +48,7 @@ async fn the_stores_pass_the_conformance_suite_of_the_library() {
     Suite::test_all(Stores).await.unwrap();
 }
 
-/// A transport that reaches no node.
+/// A transport on which every peer is unreachable.
 struct NoPeers;
 
 impl RaftTransport for NoPeers {
@@ -63,22 +63,22 @@ impl RaftTransport for NoPeers {
     }
 }
 
-/// Begins a cluster of one.
+/// Bootstraps a single-node cluster.
 async fn begin(raft: &RaftNode, me: MemberId) {
     let begun = raft.group().initialise([(me, Place::default())].into()).await;
-    // With a slow disk the call times out, but Raft still carries it out.
+    // On a slow disk the call times out, but Raft still completes it.
     assert!(matches!(begun, Ok(()) | Err(CampaignError::Hung(_))), "{begun:?}");
 }
 
-/// An append without entries, sent by `from` in the name of `leader`, in a term higher than any other.
+/// Builds an empty append from `from` that claims `leader` is the leader of a very high term.
 fn forged_append(from: MemberId, leader: MemberId, to: MemberId) -> Vec<u8> {
     let vote = Vote::new_committed(1000, leader);
     let append = Append { vote, previous: None, entries: Vec::new(), committed: None };
     codec::encode(&Envelope { from, to, request: Request::Append(append) }).unwrap()
 }
 
-/// A removed node still has its certificate, and may call under any incarnation. Nothing that it sends may depose the leader or cut its
-/// log.
+/// A removed node still has its certificate and can claim any incarnation. It must not be able to depose the leader or
+/// truncate its log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_can_append_nothing_under_any_incarnation() {
     let root = tempfile::tempdir().unwrap();
@@ -94,7 +94,7 @@ async fn a_removed_node_can_append_nothing_under_any_incarnation() {
         tokio::time::timeout(Duration::from_secs(10), both).await.expect("node 1 leads")
     };
     let membership = leads(|membership| membership.places.len() == 1).await;
-    // A change waits for the first membership to be committed.
+    // The initial membership must be committed before it can be changed.
     raft.group().propose(Command::ProveLeadership).await.unwrap();
     raft.group().take_in(&membership, two, place).await.unwrap();
     let membership = leads(|membership| membership.places.len() == 2).await;
@@ -107,7 +107,7 @@ async fn a_removed_node_can_append_nothing_under_any_incarnation() {
             _ => panic!("it was carried out"),
         }
     };
-    // Not even a member may send anything in the name of another one, be it as sender or as leader.
+    // Even a member cannot impersonate another one, either as the sender or as the leader.
     let three = MemberId::from(3);
     assert!(refusal(two, forged_append(three, three, me)).await.contains("its connection"));
     assert!(refusal(two, forged_append(two, me, me)).await.contains("sends the vote of"));
@@ -124,8 +124,8 @@ async fn a_removed_node_can_append_nothing_under_any_incarnation() {
     raft.group().propose(Command::ProveLeadership).await.expect("node 1 still leads");
 }
 
-/// When the memory for kept answers is full, only time makes room, and keys must still expire on time. So the ledger's time must advance,
-/// however often a client repeats its write.
+/// A full deduplication table is drained only by time, and keys must still expire on schedule. Ledger time must
+/// therefore advance however often a client retries a rejected write.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_expire_while_every_write_is_refused() {
     let directory = tempfile::tempdir().unwrap();
@@ -154,7 +154,6 @@ async fn keys_expire_while_every_write_is_refused() {
     raft.shutdown().await;
 }
 
-/// A caller that asks for a hash while another one is computed is refused, at no cost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_hash_is_refused_while_one_is_computed() {
     let directory = tempfile::tempdir().unwrap();

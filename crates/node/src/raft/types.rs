@@ -1,4 +1,5 @@
-//! The type configuration of the Raft library, for any runtime: tokio in a node, a deterministic one in the simulation.
+//! The openraft type configuration, generic over the runtime: tokio in a node and a deterministic runtime in the
+//! simulator.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -14,25 +15,25 @@ use image_cloud_base::protocol::user::Date;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
-/// The commands that a log entry may carry. Add new ones at the end, because a command's place in this enum is its number on disk. Propose
-/// them only once the cluster has their [`Level`].
+/// A command in a log entry. Variants are encoded by index, so add new ones at the end, and propose them only once the
+/// cluster has reached the [`Level`] that introduced them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Remembers how a coordinator was elected.
+    /// Records the result of a coordinator election.
     RecordElection(ElectionResult),
-    /// Changes nothing. Only a leader with a majority can have it committed, so its commit proves the lead.
+    /// A no-op. Committing it requires a quorum and therefore proves leadership.
     ProveLeadership,
-    /// Writes that waited together, with the leader's time. Without writes, it only advances the ledger's time.
+    /// A batch of writes with the leader's timestamps. An empty batch only advances the ledger time.
     Ledger {
-        /// The ledger's time when the leader made the entry.
+        /// Ledger time when the leader created the entry.
         stamp: Stamp,
-        /// The date at that moment, by the clocks of a majority.
+        /// Wall-clock time at that point, according to a quorum.
         date: Date,
-        /// The writes, in the order in which they are applied. Shared, because each follower's replication task and the state machine clone
-        /// the entry.
+        /// The writes, in apply order. Reference-counted because each follower's replication task and the state machine
+        /// clone the entry.
         writes: Arc<[Write]>,
     },
-    /// Raises the cluster to this level, which the programs of all members know.
+    /// Raises the cluster version. Every member's binary supports the new version.
     Level(Level),
 }
 
@@ -52,15 +53,15 @@ impl fmt::Display for Command {
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The command is recorded. Entries that carry no command have this outcome, too.
+    /// The entry was applied and has no result. Also used for entries without a command.
     Recorded,
-    /// The answers to the writes, in their order.
+    /// The results of the writes, in order.
     Answered(Vec<Answer>),
 }
 
-/// The types with which the Raft library works here. Each term has one leader ([`leader_id_std`](openraft::impls::leader_id_std)). The
-/// library's node id is our [`MemberId`], so a node whose disk was wiped is another voter. Its `Node` is the member's [`Place`], so every
-/// member learns where the others are found.
+/// The openraft type configuration. Each term has at most one leader
+/// ([`leader_id_std`](openraft::impls::leader_id_std)). The node ID is a [`MemberId`], so a node with a wiped disk is a
+/// different voter. The node data is the member's [`Place`], which replicates addresses to every member.
 pub struct Types<R>(PhantomData<fn() -> R>);
 
 impl<R: AsyncRuntime> RaftTypeConfig for Types<R> {
@@ -88,7 +89,7 @@ impl<R: AsyncRuntime> RaftTypeConfig for Types<R> {
 /// The async runtime of a node.
 pub type Tokio = openraft::impls::TokioRuntime;
 
-/// A leader's term, as log entries carry it.
+/// The leader's term as stored in log entries.
 pub type CommittedTerm = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
 /// A leader and its term.
 pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
@@ -98,13 +99,13 @@ pub type Vote = openraft::impls::Vote<LeaderId>;
 /// The content of a log entry: a command, a membership, or nothing.
 pub type Payload = EntryPayload<Command, MemberId, Place>;
 pub type Entry = openraft::impls::Entry<CommittedTerm, Payload>;
-/// A membership and the entry that brought it.
+/// A membership and the ID of the entry that introduced it.
 pub type StoredMembership = openraft::StoredMembership<CommittedTerm, MemberId, Place>;
 /// The last entry and the last membership that a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedTerm, MemberId, Place>;
 pub type Snapshot = openraft::Snapshot<CommittedTerm, MemberId, Place, Vec<u8>>;
 
-/// Converts the id of a log's last entry (`None` if the log is empty) into the position that the election compares.
+/// Converts the ID of a log's last entry (`None` for an empty log) into the position that elections compare.
 pub fn position(id: Option<LogId>) -> LogPosition {
     id.map_or(LogPosition::default(), |id| LogPosition {
         term: Term(id.committed_leader_id().term),
@@ -112,7 +113,7 @@ pub fn position(id: Option<LogId>) -> LogPosition {
     })
 }
 
-// The library requires these traits of the configuration type. A derive would require them of `R` as well.
+// openraft requires these traits. Deriving them would add the same bounds to `R`.
 impl<R> Clone for Types<R> {
     fn clone(&self) -> Self {
         *self

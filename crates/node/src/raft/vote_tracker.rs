@@ -1,18 +1,18 @@
-//! Remembers who voted for this node: the Raft library counts the votes but does not tell whose they were.
+//! Tracks which nodes voted for this node, because openraft counts votes but does not expose the voters.
 
 use std::collections::BTreeSet;
 
 use image_cloud_base::id::{NodeId, Term};
 use parking_lot::Mutex;
 
-/// The votes for this node, in the latest term in which it got any.
+/// The votes for this node in the latest term in which it received any.
 #[derive(Debug, Default)]
 pub(crate) struct Ballot {
     votes: Mutex<(Term, BTreeSet<NodeId>)>,
 }
 
 impl Ballot {
-    /// Records that `voter` voted for this node in `term`. The votes of earlier terms are dropped.
+    /// Records that `voter` voted for this node in `term`, discarding the votes of earlier terms.
     pub fn granted(&self, term: Term, voter: NodeId) {
         let mut votes = self.votes.lock();
         if votes.0 < term {
@@ -23,7 +23,7 @@ impl Ballot {
         }
     }
 
-    /// The nodes that voted for this one in `term`. Empty unless `term` is the latest in which it got votes.
+    /// Returns the nodes that voted for this node in `term`. Empty unless `term` is the latest term with votes.
     pub fn of(&self, term: Term) -> BTreeSet<NodeId> {
         let votes = self.votes.lock();
         if votes.0 == term { votes.1.clone() } else { BTreeSet::new() }

@@ -1,4 +1,4 @@
-//! A backup of the running cluster. It is sent while it is being written, so it is never in memory as a whole.
+//! Online backups. A backup is streamed as it is encoded, so it is never fully buffered in memory.
 
 use std::io::{self, Write};
 
@@ -13,16 +13,17 @@ use tokio::sync::mpsc::{Sender, channel};
 
 use super::node::Node;
 
-/// How many pieces may wait for a slow reader.
+/// Maximum number of chunks buffered for a slow client.
 const QUEUED_PIECES: usize = 4;
 
-/// A backup in pieces. An error ends it early.
+/// A backup as a stream of chunks. An error terminates the stream.
 pub type Backup = BoxStream<'static, io::Result<Bytes>>;
 
-/// Begins a backup of everything that was committed before the call. The cluster keeps taking commands, which the backup does not contain.
+/// Starts a backup of all state committed before the call. The cluster keeps accepting commands, which are not
+/// included.
 ///
 /// # Errors
-/// No majority confirms what the latest state is.
+/// Fails if the read barrier cannot reach a quorum.
 pub async fn make(node: &Node) -> Result<Backup, Problem> {
     let ledger = &node.ledger;
     ledger.read_barrier().await?;
@@ -40,14 +41,15 @@ pub async fn make(node: &Node) -> Result<Backup, Problem> {
     let (sender, receiver) = channel(QUEUED_PIECES);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = backup::write(&description, replica.state(), Pieces(&sender)) {
-            // Without this error the reader would take the part for a whole backup. If the reader has gone, nobody needs the error.
+            // Report the error, or the client would mistake a truncated backup for a complete one. Sending fails only
+            // if the client has disconnected.
             let _ = sender.blocking_send(Err(error));
         }
     });
     Ok(stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) }).boxed())
 }
 
-/// Hands each piece on, and waits while the reader is slow.
+/// Sends each write as a chunk, blocking while the channel is full.
 struct Pieces<'a>(&'a Sender<io::Result<Bytes>>);
 
 impl Write for Pieces<'_> {

@@ -1,4 +1,4 @@
-//! Says in time what will run out: the ledger, the disk, the node's certificate. Each warning names the next command.
+//! Early warnings for a full ledger, low disk space and an expiring certificate. Each warning includes the remedy.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use image_cloud_base::units::format::size;
 
 use crate::raft::reserved;
 
-/// From which part of its limit on the ledger is nearly full, in per cent.
+/// Ledger usage above which a warning is raised, as a percentage of its limit.
 const LEDGER_PERCENT: u64 = 80;
 
-/// What must be free on the disk. On a large one a twentieth counts, up to the second number.
+/// Bounds of the low disk space threshold, which is 5% of the disk size.
 const DISK_BYTES: u64 = 1 << 30;
 const MOST_DISK_BYTES: u64 = 10 << 30;
 
-/// How long before the end of the certificate an operator is told.
+/// How long before the certificate expires to warn.
 const CERTIFICATE_TIME: Duration = Duration::from_secs(60 * 24 * 3600);
 
-/// What an operator should do now. `renews_itself` says that the node makes its next certificate itself.
+/// Returns the current warnings. `renews_itself` indicates that the node renews its own certificate.
 pub fn warnings(
     node: NodeId,
     has: &Resources,
@@ -46,7 +46,7 @@ pub fn warnings(
         (WarningAbout::Disk, text)
     });
     let left = Duration::from_millis(certificate_ends_unix_ms.saturating_sub(now_ms));
-    // A node with the authority's key makes the next one a month ahead.
+    // A node that holds the CA key renews its certificate a month before expiry.
     let ahead = if renews_itself { CERTIFICATE_TIME / 3 } else { CERTIFICATE_TIME };
     let certificate = (left < ahead && certificate_ends_unix_ms > 0).then(|| {
         let text = format!(

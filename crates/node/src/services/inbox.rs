@@ -1,5 +1,7 @@
-//! Letters between users: requests for views, and offers of pictures. This node opens the wrap of the letter's picture, so that only
-//! letters about genuine pictures reach the log. It encrypts the picture's name to the recipient.
+//! The inbox service: view requests and image offers between users.
+//!
+//! The node opens the image's wrap, so that only items about authentic images reach the log, and encrypts the image
+//! name for the recipient.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -18,14 +20,14 @@ use image_cloud_core::ledger::{Ledger, WrittenLetter};
 use super::rights::{OpenedHeader, RightsDesk};
 use super::signer::Authenticated;
 
-/// Bytes of a key that is encrypted to a reader: the encapsulated key, the key, and the tag.
+/// Size of a key sealed for a recipient: encapsulated key, ciphertext and tag.
 const SEALED_KEY_BYTES: usize = 32 + 32 + 16;
 
 impl RightsDesk {
-    /// Writes a letter, or answers one.
+    /// Creates or responds to an inbox item.
     ///
     /// # Errors
-    /// The header is not one of this cluster, or the ledger refuses.
+    /// Fails if the header belongs to another cluster or the ledger rejects the command.
     pub async fn write_letter(&self, signer: Authenticated, asked: LetterRequest) -> Result<LetterAnswer, Problem> {
         let Authenticated { user, signed, id } = signer;
         let action = match asked {
@@ -71,7 +73,7 @@ impl RightsDesk {
         self.open(&header)
     }
 
-    /// A letter to a registered user. The picture's name in it is encrypted to that user.
+    /// Builds an inbox item for a registered user, with the image name encrypted for that user.
     async fn new_letter(
         &self,
         OpenedHeader { image, terms, wrap }: OpenedHeader,
@@ -91,10 +93,10 @@ impl RightsDesk {
         Ok(NewLetter { to, image, terms, name, matter })
     }
 
-    /// Up to `limit` of the signer's letters, from the first one after number `after`.
+    /// Returns up to `limit` of the signer's inbox items with a number greater than `after`.
     ///
     /// # Errors
-    /// No majority confirms what the latest state is.
+    /// Fails if the read barrier cannot reach a quorum.
     pub async fn letters(&self, signer: Authenticated, after: u64, limit: usize) -> Result<Letters, Problem> {
         self.wait_for_latest().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
@@ -106,18 +108,18 @@ impl RightsDesk {
     }
 }
 
-/// Refuses a key that is none, because the ledger keeps it for a month.
+/// Rejects a malformed key, which the ledger would otherwise retain for a month.
 fn check_key(kept: &KeptOffer) -> Result<(), Problem> {
     let is_key = BASE64_STANDARD.decode(&kept.key).is_ok_and(|key| key.len() == SEALED_KEY_BYTES);
     let detail = "kept.key: a key of 32 bytes, encrypted to the reader, is expected in base64";
     if is_key { Ok(()) } else { Err(Problem::new(ProblemCode::BadRequest, detail)) }
 }
 
-/// A letter as its writer or its recipient may see it.
+/// Converts a record to the item that `user`, its sender or recipient, is allowed to see.
 fn seen_by(user: UserId, ledger: &Ledger, date: Date, (number, written): (u64, &WrittenLetter)) -> Option<Letter> {
     let NewLetter { to, image, terms, name, matter } = &written.letter;
     let is_offer = matches!(matter, Matter::Offer { .. });
-    // Having a picture must not be enough to learn who owns it. So the writer of a request sees the owner only after the approval.
+    // Possessing an image must not reveal its owner, so a requester sees the owner only after approval.
     let knows_owner = is_offer || user == *to || matches!(written.state, LetterState::Approved { .. });
     let left = match ledger.image(*image) {
         Some(record) => record.rights.get(to).map_or(0, |right| right.left),

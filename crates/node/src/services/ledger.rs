@@ -1,4 +1,4 @@
-//! Writes and reads of the ledger for the HTTP handlers, whichever node leads.
+//! Ledger reads and writes for the HTTP handlers, with forwarding to the current leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,41 +25,41 @@ use crate::raft::{ProposeError, RaftNode, Written};
 use crate::state::Shared;
 use crate::state::quorum::without_quorum;
 
-/// The text of a refusal for overload.
+/// Error detail for writes rejected due to overload.
 const TOO_MANY: &str = "too many writes wait already: nothing was done yet";
 
-/// `Retry-After` if no leader was found in time, in milliseconds.
+/// `Retry-After` value if no leader was found in time, in milliseconds.
 const ELECTION_PAUSE_MS: u64 = 20;
 
-/// `Retry-After` before the cluster has begun, in milliseconds.
+/// `Retry-After` value before the cluster is bootstrapped, in milliseconds.
 const BEGINNING_PAUSE_MS: u64 = 200;
 
-/// How long a request is held and retried while the lead changes hands. That is longer than a hand-over and most elections. A held request
-/// is answered as soon as there is a leader, but a client that is sent away comes back later than that.
+/// How long a request is held and retried during a leader change. This exceeds a leadership transfer and most
+/// elections. A held request completes as soon as there is a leader, sooner than a rejected client would retry.
 const HOLD_LIMIT: Duration = Duration::from_millis(200);
 
-/// How many permits the held requests share. Each request takes one, and one more for every 16 KiB that it writes: so at most 1,024
-/// requests and 16 MiB are held.
+/// Permits shared by all held requests. Each takes one, plus one per 16 KiB written, so at most 1,024 requests and 16
+/// MiB are held.
 pub const HELD_REQUEST_PERMITS: usize = 1024;
 
-/// For how many bytes of a write one permit stands.
+/// Bytes of write payload per permit.
 const PERMIT_BYTES: usize = 16 << 10;
 
-/// The pause before a held request is first retried. It is also retried whenever this node's view changes, but no view tells when a new
-/// leader begins to take writes, or when an old one is heard again.
+/// Initial backoff for a held request. View changes also trigger a retry, but no view change signals that a new leader
+/// has started accepting writes or that the old one is reachable again.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(1);
 
-/// The pause doubles with each retry, up to this.
+/// Cap of the exponential backoff.
 const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How many writes of one message are under way at a time when each is done alone.
+/// Concurrency limit when the writes of a bulk request are retried individually.
 const ALONE_AT_ONCE: usize = 16;
 
-/// `Retry-After` under overload, in milliseconds.
+/// `Retry-After` value under overload, in milliseconds.
 const OVERLOAD_PAUSE_MS: u64 = 50;
 
-/// If the ledger's time lags behind the clock by more than this, it stands still because nobody leads. A leader lets it go on at least
-/// every [`IDLE_MS`].
+/// If ledger time lags the wall clock by more than this, it has stalled for lack of a leader. A leader advances it at
+/// least every [`IDLE_MS`].
 const STOOD_STILL_MS: u64 = 2 * IDLE_MS;
 
 /// Whether this node may forward a request to the leader.
@@ -69,11 +69,11 @@ enum Forwarding {
     Forbidden,
 }
 
-/// A question to the key-value store.
+/// A read query on the key-value store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
     Key(Bytes),
-    /// A page of the keys that begin with `prefix`, in order.
+    /// A page of the keys that start with `prefix`, in key order.
     Prefix {
         prefix: Bytes,
         after: Option<Bytes>,
@@ -81,49 +81,50 @@ pub enum Question {
     },
 }
 
-/// Keys and values, and the state of the ledger that they come from.
+/// The entries that match a query, and the ledger position at which they were read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// How many log entries this state contains.
+    /// Number of log entries applied at the time of the read.
     pub commit: u64,
     pub revision: u64,
     pub items: Vec<KeyValue>,
-    /// Whether further keys follow the last one.
+    /// Whether more keys follow this page.
     pub more: bool,
 }
 
-/// The ledger of this node. Clones share it.
+/// This node's access to the replicated ledger. Clones share the same state.
 #[derive(Clone)]
 pub struct LedgerAccess {
     pub raft: RaftNode,
-    /// The state that the node actor publishes.
+    /// State published by the node actor.
     pub shared: Arc<Shared>,
-    /// Which addresses are served with TLS.
+    /// HTTP configuration, which determines the addresses that use TLS.
     pub rules: Arc<HttpRules>,
-    /// Limits the requests that are held while the lead changes hands.
+    /// Limits the requests held during a leader change.
     pub kept: Arc<Semaphore>,
-    /// The nodes with which the cluster begins.
+    /// The nodes that bootstrap the cluster.
     pub first_nodes: Arc<[NodeId]>,
-    /// A member that was not heard for this long counts as absent.
+    /// A member is considered unreachable after this long without a heartbeat.
     pub lost_after: Duration,
 }
 
 impl LedgerAccess {
-    /// As leader: the refusal for a new write, if too many wait already. It costs no other work on the write.
+    /// Returns an overload error if this node is the leader and its write queue is full. Cheap enough to call before
+    /// parsing the write.
     pub fn refuses_writes(&self) -> Option<Problem> {
         (self.raft.is_full_of_writes() && self.raft.leads()).then(|| self.overloaded(TOO_MANY))
     }
 
-    /// Does a write, here or at the leader.
+    /// Commits a write, forwarding it to the leader if necessary.
     ///
     /// # Errors
-    /// Why nobody answers, or who leads.
+    /// Fails if there is no leader or quorum, the cluster is overloaded, or the outcome is unknown.
     pub async fn write(&self, write: Write) -> Result<Written, Problem> {
         let may_be_done = AtomicBool::new(false);
         let attempt = async || {
             self.has_leader()?;
             let outcome = self.raft.write_anywhere(write.clone()).await;
-            // The lost leader may have done the write. It is retried all the same: with the same request id it is not done twice.
+            // The lost leader may have applied the write. Retrying is safe, because the request ID deduplicates it.
             may_be_done.fetch_or(matches!(outcome, Err(ProposeError::LeaderLost)), Ordering::Relaxed);
             outcome
         };
@@ -138,7 +139,8 @@ impl LedgerAccess {
         })
     }
 
-    /// Does the writes of one message, each for itself. At the leader they share a place in the queue, an entry and an answer.
+    /// Commits the independent writes of a bulk request. On the leader, they share one queue slot, log entry and
+    /// response.
     pub async fn write_each(&self, writes: Vec<Write>) -> Vec<Result<Answer, Problem>> {
         if writes.is_empty() {
             return Vec::new();
@@ -156,8 +158,8 @@ impl LedgerAccess {
         answers.await.unwrap_or_else(|_| writes.iter().map(late).collect())
     }
 
-    /// Does a write alone after its message was refused with `error`, if that says little of this write: another node may lead, there may be
-    /// room for this one, or it was done before.
+    /// Retries one write after its bulk request failed with `error`, unless the error also applies to the write itself.
+    /// Another node may be the leader, this write may fit on its own, or it may be a duplicate.
     async fn write_after(&self, error: &ProposeError, write: &Write) -> Result<Answer, Problem> {
         match error {
             ProposeError::NotLeader { .. } | ProposeError::Full { .. } => {}
@@ -170,10 +172,10 @@ impl LedgerAccess {
         self.write(write.clone()).await.map(|written| written.answer)
     }
 
-    /// Waits until this node has applied everything that was committed before the call.
+    /// Linearizable read barrier: waits until this node has applied all entries committed before the call.
     ///
     /// # Errors
-    /// Why nobody answers, or who leads.
+    /// Fails if no leader confirms the read index in time.
     pub async fn read_barrier(&self) -> Result<(), Problem> {
         let attempt = async || {
             self.has_leader()?;
@@ -183,16 +185,16 @@ impl LedgerAccess {
         self.in_time(confirmed, ProposeError::NotLeader { leader: None }).await
     }
 
-    /// As leader: waits until a majority has confirmed that this node leads, and everything committed before the call is applied here.
+    /// Like [`read_barrier`](Self::read_barrier), but requires a quorum to confirm this node as the leader.
     ///
     /// # Errors
-    /// Why nobody answers, or who leads.
+    /// Redirects to the leader if it is another node, and fails if there is none.
     pub async fn read_barrier_of_leader(&self) -> Result<(), Problem> {
         let confirmed = self.retry_while_lead_changes(0, Forwarding::Forbidden, || self.raft.group().read_barrier());
         self.in_time(confirmed, ProposeError::NotLeader { leader: None }).await
     }
 
-    /// Limits every wait for a leader: after [`ANSWER_LIMIT`] the caller gets the error `late`.
+    /// Bounds a wait for the leader: fails with `late` after [`ANSWER_LIMIT`].
     async fn in_time<T>(
         &self,
         answer: impl Future<Output = Result<T, Problem>>,
@@ -201,11 +203,8 @@ impl LedgerAccess {
         timeout(ANSWER_LIMIT, answer).await.unwrap_or_else(|_| Err(self.problem(late)))
     }
 
-    /// Makes an attempt that needs a leader. While the lead changes hands, holds the request and retries for up to [`HOLD_LIMIT`]. `bytes`
-    /// is the memory that the request takes meanwhile.
-    ///
-    /// # Errors
-    /// Why nobody answers, or who leads.
+    /// Runs an operation that requires a leader. During a leader change, holds the request and retries for up to
+    /// [`HOLD_LIMIT`]. `bytes` is the memory that the held request occupies.
     async fn retry_while_lead_changes<T, F>(
         &self,
         bytes: usize,
@@ -215,7 +214,7 @@ impl LedgerAccess {
     where
         F: Future<Output = Result<T, ProposeError>>,
     {
-        // An attempt that can be forwarded fails with `NotLeader` only until this node's Raft knows the new leader.
+        // With forwarding, `NotLeader` is transient: it lasts only until the local Raft learns the new leader.
         let will_pass = |problem: &Problem| match problem.code {
             ProblemCode::NotLeader => forwarding == Forwarding::Allowed,
             code => code == ProblemCode::NoLeader,
@@ -231,13 +230,13 @@ impl LedgerAccess {
         let Ok(_permits) = self.kept.try_acquire_many(permits as u32) else { return Err(problem) };
         let (until, mut pause) = (time::now() + HOLD_LIMIT, FIRST_RETRY_PAUSE);
         let mut views = self.shared.views();
-        // All held requests reach the new leader at once, and can overload it for a moment. So overload is retried, too.
+        // All held requests reach the new leader together and can briefly overload it, so retry on overload too.
         while will_pass(&problem) || problem.code == ProblemCode::Overloaded {
             let left = until.since(time::now());
             if left.is_zero() {
                 break;
             }
-            // Retry when the view changes or the pause is over. The channel stays open, because `shared` has its sender.
+            // Retry on a view change or after the backoff. The channel cannot close, because `shared` holds the sender.
             let _ = timeout(pause.min(left), views.changed()).await;
             pause = LONGEST_RETRY_PAUSE.min(2 * pause);
             problem = match attempt().await {
@@ -248,14 +247,15 @@ impl LedgerAccess {
         Err(problem)
     }
 
-    /// The URL of the leader, if that is another node. Callers may ask it directly next time.
+    /// Returns the leader's URL if it is another node, so that clients can contact it directly.
     pub fn leader_elsewhere(&self) -> Option<String> {
         let leader = self.raft.views().borrow().leader.filter(|leader| *leader != self.shared.node())?;
         let leader = self.raft.memberships().borrow().member_named(leader)?;
         self.base(leader)
     }
 
-    /// Refuses while Raft still names a leader that, as the election knows, has lost the lead. A request would be forwarded to it in vain.
+    /// Fails if Raft still reports a leader that the election has already deposed, because forwarding to it would be
+    /// futile.
     fn has_leader(&self) -> Result<(), ProposeError> {
         let is_outdated = !self.raft.leads() && self.leader_knowledge().raft_is_behind();
         if is_outdated { Err(ProposeError::NotLeader { leader: None }) } else { Ok(()) }
@@ -268,16 +268,16 @@ impl LedgerAccess {
         LeaderKnowledge { me: self.shared.node(), coordinator, term: view.term, leader: view.leader }
     }
 
-    /// The leader to which a caller is sent after a refusal. `named` is the leader that the refusal named.
+    /// Returns the leader to redirect a rejected request to. `named` is the leader hint from the error.
     fn leader_after(&self, named: Option<MemberId>) -> Option<MemberId> {
         let node = self.leader_knowledge().leader_after(named.map(|named| named.node))?;
         named.filter(|named| named.node == node).or_else(|| self.raft.group().membership().member_named(node))
     }
 
-    /// Reads keys and values: linearizable, or with `stale` from what this node has applied so far.
+    /// Reads from the key-value store. The read is linearizable, unless `stale` selects the local applied state.
     ///
     /// # Errors
-    /// Why nobody answers, or who leads.
+    /// Fails if the read barrier fails.
     pub async fn read(&self, question: Question, stale: bool) -> Result<Found, Problem> {
         if !stale {
             self.read_barrier().await?;
@@ -287,13 +287,13 @@ impl LedgerAccess {
                 let page = Page { items: ledger.get(key).into_iter().collect(), more: false };
                 (ledger.revision(), ledger.stamp(), page)
             }),
-            // A page may take a while, so read it from a copy: the lock would keep entries from being applied.
+            // Listing can be slow, so read from a snapshot: holding the lock would block applying entries.
             Question::Prefix { prefix, after, limit } => {
                 let (commit, ledger) = self.raft.ledger();
                 (commit, (ledger.revision(), ledger.stamp(), ledger.list(prefix, after.as_deref(), *limit)))
             }
         };
-        // While nobody leads, the ledger's time stands still and keys live longer. Show when they will expire by the wall clock.
+        // Without a leader, ledger time stalls and keys outlive their TTL. Adjust expiry times to the wall clock.
         let behind = time::unix_millis().saturating_sub(stamp.0);
         if behind > STOOD_STILL_MS {
             for expires in page.items.iter_mut().filter_map(|item| item.expires.as_mut()) {
@@ -303,38 +303,38 @@ impl LedgerAccess {
         Ok(Found { commit, revision, items: page.items, more: page.more })
     }
 
-    /// The ledger's revision at this node.
+    /// Returns the locally applied ledger revision.
     pub fn revision(&self) -> u64 {
         self.raft.read(|ledger| ledger.revision()).1
     }
 
-    /// Up to `limit` changes after a revision, and the revision up to which they are complete.
+    /// Returns up to `limit` changes after `revision`, and the revision up to which they are complete.
     ///
     /// # Errors
-    /// This node no longer has such old changes.
+    /// Fails if `revision` has been compacted.
     pub fn changes_after(&self, revision: u64, prefix: &[u8], limit: usize) -> Result<(Vec<Change>, u64), Problem> {
         let changes = self.raft.changes_after(revision, prefix, limit);
         changes.map_err(|forgotten| Problem::new(ProblemCode::Forgotten, forgotten.to_string()))
     }
 
-    /// Resolves when the ledger has a later revision.
+    /// Resolves when the ledger advances past `revision`.
     pub async fn revision_after(&self, revision: u64) {
-        // An error means that the node is stopping, which ends the wait as well.
+        // An error means that the node is stopping, which also ends the wait.
         let _ = self.raft.ledger_revision().wait_for(|latest| *latest > revision).await;
     }
 
-    /// The HTTP addresses of all members, as they know one another.
+    /// Returns the HTTP addresses of all members, as recorded in the membership.
     pub fn addresses(&self) -> Vec<Address> {
         self.raft.memberships().borrow().places.values().map(|place| place.http.clone()).collect()
     }
 
-    /// The URL of a member, as `http://host:port` or `https://…`.
+    /// Returns a member's base URL: `http://host:port` or `https://host:port`.
     fn base(&self, member: MemberId) -> Option<String> {
         let address = self.raft.memberships().borrow().places.get(&member)?.http.clone();
         Some(self.rules.url(&address))
     }
 
-    /// The refusal that sends the caller to the leader.
+    /// Returns the error that redirects the client to `leader`.
     pub fn at(&self, leader: MemberId) -> Problem {
         match self.base(leader) {
             Some(base) => Problem::not_leader(leader.node, base),
@@ -345,14 +345,14 @@ impl LedgerAccess {
         }
     }
 
-    /// Translates an error of Raft for the caller.
+    /// Converts a Raft error to an API problem.
     pub fn problem(&self, error: ProposeError) -> Problem {
         match error {
             ProposeError::NotLeader { leader } => match self.leader_after(leader) {
                 Some(leader) => self.at(leader),
                 None => self.nobody_leads(),
             },
-            // A majority answers, but writes take long, because a disk or the processors are slow.
+            // A quorum is reachable, but writes are delayed by a slow disk or CPU.
             ProposeError::NoQuorum => self.overloaded("earlier writes still wait for a majority: nothing was done yet"),
             ProposeError::Overloaded => self.overloaded(TOO_MANY),
             ProposeError::Full { .. } => Problem::new(ProblemCode::StorageFull, error.to_string()),
@@ -370,13 +370,13 @@ impl LedgerAccess {
         })
     }
 
-    /// The refusal while too many requests wait for their turn or for a majority.
+    /// Returns the error for too many requests that are queued or waiting for a quorum.
     fn overloaded(&self, detail: &str) -> Problem {
         self.no_quorum().unwrap_or_else(|| Problem::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_PAUSE_MS))
     }
 
-    /// The refusal if no majority answers, so that nobody can lead. While a majority answers, waiting helps, however long the election
-    /// takes.
+    /// Returns an error if no quorum is reachable, so that no leader can be elected. While a quorum is reachable,
+    /// retrying eventually succeeds, however long the election takes.
     fn no_quorum(&self) -> Option<Problem> {
         let quiet = without_quorum(&self.shared)?;
         if let Some(why) = self.not_begun() {
@@ -397,7 +397,7 @@ impl LedgerAccess {
         Some(Problem::new(ProblemCode::NoQuorum, detail))
     }
 
-    /// Says what this node waits for, if it does not know of any cluster yet.
+    /// Describes what this node is waiting for, if it has not joined a cluster yet.
     fn not_begun(&self) -> Option<String> {
         if !self.raft.memberships().borrow().is_empty() {
             return None;
@@ -412,7 +412,7 @@ impl LedgerAccess {
         })
     }
 
-    /// The refusal of a request that needs the cluster id, while this node has not learned it.
+    /// Returns the error for a request that needs the cluster ID before this node has learned it.
     pub fn no_cluster_id(&self) -> Problem {
         let detail = self.not_begun().unwrap_or_else(|| {
             "this node has not learned the cluster id yet: it checks signatures and locks pictures after the first election"

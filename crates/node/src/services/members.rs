@@ -1,45 +1,53 @@
-//! Changes the members of the cluster, step by step, at the leader. `core::membership` decides which changes are allowed.
+//! Executes membership changes on the leader. `core::membership` decides which changes are allowed.
 //!
-//! # The journey of a replaced node
+//! # Replacing a node
 //!
-//! `client members replace 2 127.0.0.1:8012` puts one incarnation of node 2 in the place of another, and no client's call fails. Here 2.a
-//! is the running incarnation, 2.b waits at port 8012 with an empty directory, and node 1 leads.
+//! `client members replace 2 127.0.0.1:8012` replaces one incarnation of node 2 with another, without failing any
+//! client request. Below, 2.a is the running incarnation, 2.b listens on port 8012 with an empty data directory, and
+//! node 1 is the leader.
 //!
 //! ```text
 //! client              node 1 (leader)                    2.b (empty)               2.a and node 3
-//!   │ 1 POST ──────────▶│ 2 quorum? rules?                 │                          │
-//!   │                   │ 3 greeting ─────────────────────▶│ "2.b, empty, at 8012"    │
-//!   │                   │ 4 membership: {1, 2.a, 3} + learner 2.b ─────────────────────▶│
-//!   │                   │ 5 snapshot, entries ────────────▶│ opens its own links      │
-//!   │                   │ 6 {1, 2.a, 3} and {1, 2.b, 3}, then {1, 2.b, 3} alone ───────▶│
-//!   │ ◀──── 7 done ─────│                                  │ votes, syncs, Active     │ 2.a: 8 "removed": stops
+//!   │ 1 POST ──────────▶│ 2 check quorum, validate         │                          │
+//!   │                   │ 3 handshake ────────────────────▶│ "2.b, empty, at 8012"    │
+//!   │                   │ 4 membership: {1, 2.a, 3} + learner 2.b ───────────────────▶│
+//!   │                   │ 5 snapshot, entries ────────────▶│ connects to its peers    │
+//!   │                   │ 6 joint {1, 2.a, 3} + {1, 2.b, 3}, then {1, 2.b, 3} ───────▶│
+//!   │ ◀──── 7 done ─────│                                  │ votes, syncs, Active     │ 8 2.a is removed and exits
 //! ```
 //!
-//! 1. Any node forwards the change to the leader, because only a leader with a majority knows the present membership.
-//! 2. `core/membership.rs` decides whether the change is allowed now. It looks at the membership, at the members that answer, and at the
-//!    node that answers at the new address. A leader that is itself to leave hands over first, and the new leader makes the change.
-//! 3. The leader greets 2.b over TLS and accepts only the certificate of node 2 of this cluster. 2.b need not know the membership yet.
-//! 4. 2.b becomes a learner. Its addresses are committed with the membership, as Raft's node data (`raft/types.rs`). Every node takes the
-//!    addresses for its links, failure detector, placement and redirections from there (`raft/members.rs` → `node/actor.rs`), not from its
-//!    configuration.
-//! 5. The leader sends the learner the log. Meanwhile the learner does not vote and takes no jobs. The next step waits until the learner
-//!    lacks at most 128 entries.
-//! 6. 2.b takes the place of 2.a in one joint change, so any two majorities that decide one after the other overlap. If the leader dies in
-//!    between, the next one finishes the change after a second (`raft/mod.rs`, `finish_changes`).
-//! 7. The client gets its answer when everything is done. If the client goes away, the change goes on. If it repeats the command, it is
-//!    told what is already done.
-//! 8. Each node that has applied the change closes 2.a's connections and refuses its next greeting with `Removed`. 2.a then finishes its
-//!    jobs and stops with exit code 5. The replicated state contains the last 1,024 removed incarnations, and none of them can join again.
+//! 1. Any node forwards the change to the leader, because only a leader with a quorum knows the current membership.
+//! 2. `crates/core/src/membership.rs` validates the change against the membership, the reachable members and the node
+//!    that responds at the new address. If the leader itself is leaving, it first transfers leadership, and the new
+//!    leader makes the change.
+//! 3. The leader handshakes with 2.b over TLS and accepts only this cluster's certificate for node 2. 2.b does not need
+//!    to know the membership yet.
+//! 4. 2.b becomes a learner. Its addresses are committed with the membership as Raft node data (`raft/types.rs`). Every
+//!    node uses these addresses, rather than its configuration, for connections, failure detection, placement and
+//!    redirects (`raft/members.rs` → `actor/mod.rs`).
+//! 5. The leader replicates the log to the learner, which neither votes nor accepts jobs. The next step waits until the
+//!    learner is at most 128 entries behind.
+//! 6. 2.b replaces 2.a in a single joint consensus change, so consecutive quorums always overlap. If the leader fails
+//!    midway, its successor completes the change after one second (`raft/mod.rs`, `finish_changes`).
+//! 7. The client gets its response when the change is complete. The change continues if the client disconnects, and
+//!    repeating the command reports what is already done.
+//! 8. Each node that has applied the change closes its connections to 2.a and rejects further handshakes with
+//!    `Removed`. 2.a finishes its jobs and exits with code 5. The replicated state records the last 1,024 removed
+//!    incarnations, which can never rejoin.
 //!
-//! While node 2 has two incarnations, "node 2" means the voter, and during the joint change the future voter (`Membership::member_named`).
+//! While node 2 has two incarnations, "node 2" refers to the voter, or to the incoming voter during joint consensus
+//! (`Membership::member_named`).
 //!
-//! **Raft's own connections** are open to every node with a certificate, unless it is known as removed or as having an older copy of its
-//! data. The reason is that a member that was away must hear a leader that its log does not contain, and vote for it. A request must name
-//! the same node as the certificate and the greeting of its connection (`core/membership/admission.rs`).
+//! # Security
 //!
-//! Beyond that, Raft trusts its members. Whoever has the secrets of a node can depose the leader and cut off logs. That holds even for a
-//! node that never joined, and for a removed one at members that have not applied the removal. So delete the secrets of a removed node, and
-//! make no certificates before they are needed.
+//! Raft connections are accepted from any node with a valid certificate, unless it is known to be removed or to have
+//! stale data. This is necessary because a member that was offline must be able to follow, and vote for, a leader that
+//! is not yet in its log. The sender of a request must match the certificate and handshake of its connection
+//! (`crates/core/src/membership/connection_policy.rs`).
+//!
+//! Beyond that, Raft trusts its members. Anyone with a node's secrets can depose the leader and truncate logs. This
+//! also applies to a node that never joined, and to a removed node on members that have not applied the removal. Delete
+//! the secrets of removed nodes, and do not issue certificates before they are needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,36 +76,37 @@ use crate::transport::framing::WireError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, Links};
 use crate::upgrade::{NotRaised, raise_level};
 
-/// How long a leader that is to leave may take to hand over. Usually that takes a few milliseconds.
+/// Timeout for a departing leader's leadership transfer, which usually takes a few milliseconds.
 const HAND_OVER_LIMIT: Duration = Duration::from_secs(1);
 
-/// How many leaders are asked for a change at most, one after the other.
+/// Maximum number of successive leaders to which a change is forwarded.
 const ATTEMPTS_AT_LEADERS: usize = 3;
 
-/// How long a forwarded change may take, besides the time for catching up.
+/// Timeout for a forwarded change, in addition to the learner's catch-up time.
 const FORWARDED_CHANGE_LIMIT: Duration = Duration::from_secs(10);
 
-/// How long a leader that is to leave does not lead again after it has handed over. That gives the next leader time to make the change.
+/// How long a departing leader abstains from leadership after the transfer, so that its successor can complete the
+/// change.
 const ABSTENTION: Duration = Duration::from_secs(5);
 
-/// Shows and changes the members of the cluster. Clones share it.
+/// Lists and changes the cluster membership. Clones share the same state.
 #[derive(Clone)]
 pub struct MembershipService {
-    /// The actor, which knows when each member was last heard.
+    /// The node actor, which tracks each member's last heartbeat.
     pub node: Addr<NodeActor>,
-    /// Raft, and the way to the leader.
+    /// Access to Raft and the current leader.
     pub ledger: LedgerAccess,
-    /// Connections to the leader, and to nodes that are to join.
+    /// Connections to the leader and to joining nodes.
     pub links: Links,
-    /// Locked during a change, so that there is one at a time.
+    /// Serializes membership changes.
     pub changing: Arc<Mutex<()>>,
 }
 
 impl MembershipService {
-    /// The members as this node knows them.
+    /// Lists the members known to this node.
     ///
     /// # Errors
-    /// The node is stopping.
+    /// Fails if the node is stopping.
     pub async fn list(&self) -> Result<Members, Problem> {
         let raft = &self.ledger.raft;
         let (silences, membership) = (self.silences().await?, raft.memberships().borrow().clone());
@@ -131,13 +140,14 @@ impl MembershipService {
         })
     }
 
-    /// Makes a change, here or at the leader. A leader that is itself to leave hands over first, and the next one makes the change.
+    /// Executes a membership change, forwarding it to the leader if necessary. A departing leader first transfers
+    /// leadership, and its successor executes the change.
     ///
     /// # Errors
-    /// Why the change is not made, or is not known to be made.
+    /// Fails if the change is rejected or its outcome is unknown.
     pub async fn change(&self, request: ChangeRequest) -> Result<Changed, Problem> {
         let mut outcome = self.clone().change_here(request.clone()).await;
-        // A node that leaves the cluster stops, and could not pass on the leader's answer. So it sends its caller to the leader.
+        // A departing node stops before it could relay the leader's response, so it redirects the client instead.
         let attempts = if request.node == self.ledger.shared.node() { 0 } else { ATTEMPTS_AT_LEADERS };
         for _ in 0..attempts {
             let Some(node) = outcome.as_ref().err().and_then(|problem| problem.leader_id) else { break };
@@ -164,7 +174,7 @@ impl MembershipService {
         answer.map_err(Problem::from)
     }
 
-    /// Makes a change that another node has forwarded. Request and answer are JSON.
+    /// Handles a change forwarded by a peer. The request and response are JSON.
     pub async fn change_for_peer(self, request: &[u8]) -> Vec<u8> {
         let outcome = match serde_json::from_slice(request) {
             Ok(request) => self.change_here(request).await,
@@ -173,7 +183,7 @@ impl MembershipService {
         serde_json::to_vec(&outcome.map_err(NotChanged::from)).unwrap_or_default()
     }
 
-    /// As leader: makes a change. It runs in a task of its own, so that it is not left half done if the caller goes away.
+    /// Executes a change on the leader. It runs in its own task, so that a client disconnect cannot cancel it midway.
     async fn change_here(self, request: ChangeRequest) -> Result<Changed, Problem> {
         let request =
             ValidRequest::of(&request).map_err(|wrong| Problem::new(ProblemCode::BadRequest, wrong.to_string()))?;
@@ -182,7 +192,7 @@ impl MembershipService {
     }
 
     async fn perform(&self, request: ValidRequest) -> Result<Changed, Problem> {
-        // Only a leader with a majority knows the present membership.
+        // Only a leader with a quorum knows the current membership.
         self.ledger.read_barrier_of_leader().await.map_err(|problem| self.without_majority().unwrap_or(problem))?;
         let _one_at_a_time = self.begin()?;
         let me = self.ledger.shared.node();
@@ -196,13 +206,13 @@ impl MembershipService {
         Ok(Changed { done, members })
     }
 
-    /// Finishes an upgrade.
+    /// Finalizes an upgrade by raising the cluster version.
     ///
     /// # Errors
-    /// No leader can be asked, or a node runs a program that is too old.
+    /// Fails if this node is not the leader or a member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<Upgraded, Problem> {
         self.ledger.read_barrier_of_leader().await?;
-        // No node may join meanwhile, because it might run an older program.
+        // Block membership changes, because a joining node might run an older binary.
         let _one_at_a_time = self.begin()?;
         match raise_level(&self.ledger.raft, &self.links).await {
             Ok(level) => Ok(Upgraded { level }),
@@ -211,7 +221,7 @@ impl MembershipService {
         }
     }
 
-    /// The refusal if so many members have lost their data that there is no majority, and so no change can ever be committed.
+    /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
     fn without_majority(&self) -> Option<Problem> {
         let lost = lost_majority(&self.links, &self.ledger.raft, &self.ledger.shared);
         (!lost.is_empty()).then(|| {
@@ -222,7 +232,7 @@ impl MembershipService {
         })
     }
 
-    /// Locks the membership for one change. Refuses while another change is under way.
+    /// Takes the membership lock, or fails if another change is in progress.
     fn begin(&self) -> Result<OwnedMutexGuard<()>, Problem> {
         self.changing.clone().try_lock_owned().map_err(|_| ChangeRefused::Unfinished.problem())
     }
@@ -270,8 +280,8 @@ impl MembershipService {
         }
     }
 
-    /// Makes the learner a voter. The membership may have changed while the learner caught up, so this first checks that the plan still
-    /// holds.
+    /// Promotes the learner to a voter. Revalidates the plan first, because the membership may have changed during
+    /// catch-up.
     async fn promote(
         &self,
         change: Change,
@@ -292,7 +302,7 @@ impl MembershipService {
         }
     }
 
-    /// Asks the node at `place` who it is.
+    /// Handshakes with the node at `place` to learn its identity.
     async fn introduction(&self, node: NodeId, place: &Place) -> Result<Introduction, Problem> {
         let me = self.ledger.shared.member;
         if self.ledger.shared.place.is_at(place) {
@@ -323,7 +333,8 @@ impl MembershipService {
         })
     }
 
-    /// As a leader that is to leave: hands over. Returns the refusal that sends the caller to the next leader.
+    /// Transfers leadership away from this departing leader. Returns the error that redirects the client to the new
+    /// leader.
     async fn hand_over(&self) -> Problem {
         let me = self.ledger.shared.node();
         let mut views = self.ledger.raft.views();
@@ -351,18 +362,18 @@ impl MembershipService {
         Situation { membership, me: self.ledger.shared.member, live }
     }
 
-    /// How long ago each member was last heard.
+    /// Returns the time since each member's last heartbeat.
     async fn silences(&self) -> Result<BTreeMap<MemberId, Duration>, Problem> {
         let stopping = |error| Problem::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
         self.node.send(HeardAsked).await.map_err(stopping)
     }
 
-    /// Voters that answer at this moment, this one included.
+    /// Returns the currently reachable voters, including this node.
     async fn live(&self, membership: &Membership) -> BTreeSet<MemberId> {
         self.ledger.raft.group().answering(&membership.voters).await
     }
 
-    /// Translates an error of Raft for the caller.
+    /// Converts a Raft error to an API problem.
     fn problem(&self, error: MembershipError) -> Problem {
         match error {
             MembershipError::NotLeader { leader } => self.ledger.problem(ProposeError::NotLeader { leader }),
@@ -375,10 +386,10 @@ impl MembershipService {
     }
 }
 
-/// Why a change was not made, as one node tells it to another.
+/// Wire format of the error for a forwarded change.
 #[derive(Serialize, Deserialize)]
 enum NotChanged {
-    /// Another node leads, and answers at `base`.
+    /// Another node is the leader, at URL `base`.
     Leader {
         node: NodeId,
         base: String,

@@ -1,4 +1,4 @@
-//! One running node: thin actors around the pure cores, and the services that HTTP and other nodes call.
+//! A running node: thin actors around the pure state machines, and the services used by HTTP handlers and peers.
 
 pub mod backup;
 mod blobs;

@@ -1,4 +1,4 @@
-//! The services of a running node, which the HTTP handlers call: `node.ledger.write(…)`, `node.rights.act(…)`.
+//! The node's services, as used by the HTTP handlers: `node.ledger.write(…)`, `node.rights.act(…)`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,17 +36,18 @@ use crate::state::Shared;
 use crate::state::quorum::without_quorum;
 use crate::transport::Faults;
 
-/// `Retry-After` of a node that is not Active or has no coordinator, in milliseconds. It is short, as the client can ask another node.
+/// `Retry-After` value if the node is not Active or has no coordinator, in milliseconds. It is short because the client
+/// can try another node.
 const RETRY_AFTER_MS: u64 = 20;
 
-/// `Retry-After` while the state is already being hashed for another caller, in milliseconds.
+/// `Retry-After` value while another state hash is being computed, in milliseconds.
 const HASH_PAUSE_MS: u64 = 200;
 
 pub struct Node {
     pub actor: Addr<NodeActor>,
     pub desk: Desk,
     pub shared: Arc<Shared>,
-    /// Simulated faults of the node's links.
+    /// Injected faults on the node's network links.
     pub faults: Faults,
     pub limits: Limits,
     pub ledger: LedgerAccess,
@@ -54,74 +55,75 @@ pub struct Node {
     pub rights: RightsDesk,
     pub kept: Arc<KeptPictures>,
     pub link_place: LinkPlace,
-    /// Draws request ids if the system's randomness fails.
+    /// Fallback generator for request IDs if the system RNG fails.
     pub random: Mutex<SmallRng>,
-    /// Notified when an operator shuts the node down. Its process then stands by.
+    /// Notified when an operator requests a shutdown to standby.
     pub stand_by: Arc<Notify>,
 }
 
-/// Where links to pictures are opened.
+/// The base URL of share links.
 #[derive(Clone, Debug)]
 pub struct LinkPlace {
-    /// What stands before `#` and the secret.
+    /// The part of a share link that precedes `#` and the secret.
     pub address: String,
-    /// Whether it is the address of the settings, which others reach.
+    /// Whether this is the configured public address rather than the loopback default.
     pub is_public: bool,
 }
 
 impl LinkPlace {
-    /// The answer about the link with this number.
+    /// Builds the response for the newly created link `number`.
     pub fn made(&self, number: u64) -> LinkMade {
         LinkMade { number, address: self.address.clone(), is_public: self.is_public }
     }
 }
 
-/// What a caller needs the node for.
+/// The kind of service that a readiness check tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Need {
-    /// Image jobs, which need no other node.
+    /// Image jobs, which do not depend on other nodes.
     #[default]
     Jobs,
-    /// Reads, writes and views, which need a coordinator.
+    /// Reads, writes and views, which require a coordinator.
     Store,
 }
 
-/// Limits that are checked before a body is read.
+/// Request limits that are enforced before the body is read.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Size of the largest original image.
+    /// Maximum size of an original image.
     pub original_bytes: u64,
     pub upload_time: Duration,
-    /// Longest key of the key-value store.
+    /// Maximum key length in the key-value store.
     pub key_bytes: usize,
-    /// Largest value of the key-value store.
+    /// Maximum value size in the key-value store.
     pub value_bytes: usize,
 }
 
 impl Limits {
-    /// The most bytes that the keys and values of one request may have together: they must fit into one log entry.
+    /// Maximum total size of the keys and values in one request, which must fit in one log entry.
     pub const fn request_bytes(&self) -> usize {
         self.value_bytes + BESIDE_VALUE_BYTES
     }
 
-    /// The largest JSON body in bytes. Base64 and field names add to the size of the values.
+    /// Maximum size of a JSON body, allowing for base64 and field name overhead.
     pub const fn json_bytes(&self) -> usize {
         2 * self.request_bytes()
     }
 }
 
 impl Node {
-    /// Whether `host` is a name of this node, by its own settings or by the membership. A `Host` header may then contain it.
+    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
     pub fn is_named(&self, host: &str) -> bool {
         let is_it = |place: &Place| matches!(&place.http, Address::Name(name, _) if name.eq_ignore_ascii_case(host));
         is_it(&self.shared.place)
             || self.ledger.raft.memberships().borrow().places.get(&self.shared.member).is_some_and(is_it)
     }
 
-    /// An id for a request that came without one.
+    /// Generates an ID for a request that has none.
     pub fn fresh_id(&self) -> RequestId {
-        // A seeded generator alone would repeat its ids after a restart. A request with a repeated id gets the answer of the first one.
+        // Prefer the system RNG: a seeded generator would repeat IDs after a restart, and those requests would be
+        // wrongly deduplicated.
         let mut bytes = [0; 16];
         if aws_lc_rs::rand::fill(&mut bytes).is_err() {
             self.random.lock().fill(&mut bytes);
@@ -129,30 +131,34 @@ impl Node {
         RequestId(bytes)
     }
 
+    /// Handles a job announcement.
+    ///
     /// # Errors
-    /// The node is stopping.
+    /// Fails if the node is stopping.
     pub async fn announce(&self, announcement: Announcement) -> Result<Vec<EncryptionResponse>, Problem> {
         self.actor.send(Announced(announcement)).await.map_err(stopping)
     }
 
-    /// Admits an image job, or refuses it, before its image is read.
+    /// Runs admission control for an image job before its image is read.
     ///
     /// # Errors
-    /// The node is not Active or has too much work, or the request id belongs to another job.
+    /// Fails if the node is not Active or is overloaded, or if the request ID belongs to another job.
     pub async fn reserve(&self, order: JobOrder) -> Result<Reservation, Problem> {
         let state = self.shared.view().state;
         if state != NodeState::Active {
             return Err(not_active(state));
         }
-        // A locked picture contains the cluster id. While this node does not know it, refuse the job before the image is sent.
+        // A sealed image embeds the cluster ID. If it is still unknown, reject the job before the upload.
         if matches!(order.work, Task::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
             return Err(self.ledger.no_cluster_id());
         }
         self.desk.reserve(order).await
     }
 
+    /// Returns the node's status.
+    ///
     /// # Errors
-    /// The node is stopping.
+    /// Fails if the node is stopping.
     pub async fn status(&self) -> Result<NodeStatus, Problem> {
         self.actor.send(StatusAsked).await.map(|status| *status).map_err(stopping)
     }
@@ -160,15 +166,15 @@ impl Node {
     /// Simulates a failure of this node.
     ///
     /// # Errors
-    /// The node is stopping.
+    /// Fails if the node is stopping.
     pub async fn fail(&self, duration: Duration) -> Result<(), Problem> {
         self.actor.send(CoreInput::Failure(failure_injection::Input::Command(duration))).await.map_err(stopping)
     }
 
-    /// Replaces the simulated faults of the node's links.
+    /// Replaces the injected faults on the node's network links.
     ///
     /// # Errors
-    /// One of the faults cannot be simulated. Then none is changed.
+    /// Fails without changing anything if any fault is invalid.
     pub fn set_faults(&self, faults: &[LinkFault]) -> Result<(), Problem> {
         self.faults.replace(faults).map_err(|error| Problem::new(ProblemCode::BadRequest, error.to_string()))?;
         let faults = self.faults.standing();
@@ -176,8 +182,7 @@ impl Node {
         Ok(())
     }
 
-    /// # Errors
-    /// Why the node cannot do what the caller needs it for.
+    /// Records a readiness probe and checks that the node can provide the requested kind of service.
     pub fn check_ready(&self, need: Need) -> Result<(), Problem> {
         {
             let mut asked = self.shared.asked_ready.lock();
@@ -193,10 +198,10 @@ impl Node {
         Err(Problem::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
     }
 
-    /// The number of log entries that this node has applied, and the hash of the resulting state.
+    /// Returns the number of applied log entries and the hash of the resulting state.
     ///
     /// # Errors
-    /// Another hash is being computed.
+    /// Fails if another hash is being computed.
     pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), Problem> {
         let raft = self.ledger.raft.clone();
         let internal = |error: String| Problem::new(ProblemCode::Internal, error);

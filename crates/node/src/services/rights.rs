@@ -1,21 +1,22 @@
-//! Rights to images. This node checks signatures, opens wraps and encrypts image keys to users. It sends changes to the leader, as the log
-//! must order them.
+//! Access control for images. The node verifies signatures, opens wraps and encrypts image keys for users. Changes go
+//! through the leader, because the log must order them.
 //!
-//! # Attacks and defences
+//! # Threat model
 //!
-//! `core/ledger/` defends against replayed requests, expired wraps and wrong clocks. The other attacks:
+//! `crates/core/src/ledger/` defends against replayed requests, expired wraps and clock skew. This module covers the
+//! remaining attacks:
 //!
-//! | attack | defence |
+//! | Attack | Defense |
 //! |---|---|
-//! | using a signature for another route, body, time or cluster | The signature covers all of them. Off loopback, a signature opens only the routes for users, never the key-value store. |
-//! | endless headers and grants, to fill the ledger | A header must open under the cluster's key. The records of one owner may take 64 MiB; after that, only commands that take rights away are done. |
-//! | endless `burn`, `revoke` and returned leases, which a full ledger still accepts | They need an image that has a record. A command that changes nothing leaves no audit entry, and a user may return views 64 times for each image. |
-//! | endless copies of an old signature, as each would cost a log entry | A signature that is more than ten minutes away from the cluster's date is refused before it is proposed. |
-//! | guessing invitations, to write into the log or to learn names | The node checks the invitation before it proposes the registration. `apply` checks the invitation before the name. |
+//! | Reusing a signature for another route, body, time or cluster | The signature covers all of them. On non-loopback listeners, it authorizes only user routes, never the key-value store. |
+//! | Filling the ledger with headers and grants | A header must open with the cluster key. Each owner's records are limited to 64 MiB, after which only commands that remove rights are accepted. |
+//! | Flooding with `burn`, `revoke` and lease returns, which a full ledger still accepts | They require an existing image record. A no-op command adds no audit entry, and a user can return views at most 64 times per image. |
+//! | Replaying an old signature to create log entries | A signature more than ten minutes from cluster time is rejected before it is proposed. |
+//! | Guessing invitations to write to the log or enumerate names | The node checks the invitation before proposing the registration, and `apply` checks the invitation before the name. |
 //!
-//! There is no defence against an owner, a node, anybody who reads the cluster's key, or what a user's own machine does with leases and
-//! opened pictures. A node could also rewrite a whole audit chain so that its links fit together again. Only an owner who has noted an
-//! earlier link can notice that.
+//! Out of scope: a malicious owner or node, anyone who can read the cluster key, and what a user's own machine does
+//! with leases and decrypted images. A node could also rewrite an entire audit chain with consistent hashes. Only an
+//! owner who recorded an earlier hash can detect that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,26 +42,24 @@ use super::signer::{Authenticated, SignedHeader};
 use crate::jobs::{Tools, random_bytes};
 use crate::raft::Written;
 
-/// The most images in one answer.
 const IMAGES_LIMIT: usize = 200;
 
-/// The most audit entries in one answer.
 const AUDIT_LIMIT: usize = 1000;
 
-/// The longest lease: a year.
+/// Maximum lease duration: one year.
 const LONGEST_LEASE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Users and their rights to images, at this node. Clones share it.
+/// Manages users and their rights to images. Clones share the same state.
 #[derive(Clone)]
 pub struct RightsDesk {
     pub ledger: LedgerAccess,
-    /// Has the cluster's keys and its id.
+    /// Provides the cluster keys and cluster ID.
     pub tools: Arc<Tools>,
-    /// The pictures that the cluster keeps for their readers.
+    /// The blob service, which stores images for their recipients.
     pub kept: Arc<KeptPictures>,
 }
 
-/// The contents of a header that belongs to this cluster.
+/// The decrypted contents of a header from this cluster.
 pub(super) struct OpenedHeader {
     pub image: ImageId,
     pub terms: WrapTerms,
@@ -72,7 +71,7 @@ impl RightsDesk {
         self.tools.cluster_id.get().copied().ok_or_else(|| self.ledger.no_cluster_id())
     }
 
-    /// Does a write, here or at the leader. A refusal of the ledger is an error.
+    /// Commits a write through the leader, and converts a ledger rejection to an error.
     pub(super) async fn write(&self, write: Write) -> Result<Written, Problem> {
         let id = write.id;
         let written = self.ledger.write(write).await?;
@@ -82,7 +81,8 @@ impl RightsDesk {
         }
     }
 
-    /// Waits until this node has applied everything that was committed before the call. Only then is its state good to read.
+    /// Waits until this node has applied all entries committed before the call, so that a following read is
+    /// linearizable.
     pub(super) async fn wait_for_latest(&self) -> Result<(), Problem> {
         self.ledger.read_barrier().await
     }
@@ -91,7 +91,7 @@ impl RightsDesk {
         self.ledger.raft.read(|ledger| ledger.user(user)).1
     }
 
-    /// Opens a header. One of another cluster is refused here, so that it costs no log entry.
+    /// Parses and decrypts a header. Headers from other clusters are rejected here, before they can create a log entry.
     pub(super) fn open(&self, header: &[u8]) -> Result<OpenedHeader, Problem> {
         let cluster = self.cluster()?;
         let wrong = |error: image_cloud_image::ImageError| error.problem();
@@ -113,10 +113,10 @@ impl RightsDesk {
         Ok(OpenedHeader { image: read.image_id(), terms, wrap })
     }
 
-    /// Spends, grants or revokes views.
+    /// Uses, grants or revokes views.
     ///
     /// # Errors
-    /// The header is not one of this cluster, or the ledger refuses.
+    /// Fails if the header belongs to another cluster or the ledger rejects the command.
     pub async fn act(&self, about: SignedHeader, action: ImageAction) -> Result<RightsAnswer, Problem> {
         let Authenticated { user, signed, id } = about.signer;
         if let ImageAction::Lease { for_ms, .. } = action {
@@ -129,16 +129,16 @@ impl RightsDesk {
         let OpenedHeader { image, terms, wrap } = self.open(&about.header)?;
         let owner = terms.owner;
         let releases = matches!(action, ImageAction::View | ImageAction::Lease { .. });
-        // The ledger answers a repeated request as it did the first time, but the right may have been taken back since. Views that are on
-        // their way at this moment are left to the ledger.
+        // The ledger replays its original response to a duplicate request, but the right may have been revoked since.
+        // Views that race with a revocation are ordered by the ledger.
         if releases && self.withdrawn(image, owner, user, id).is_some() {
-            // This node may not know yet that the right was granted again.
+            // The local state may be missing a later re-grant.
             self.wait_for_latest().await?;
             if let Some(problem) = self.withdrawn(image, owner, user, id) {
                 return Err(problem);
             }
         }
-        // An image that has a record already has its terms there. Leaving them out keeps the log entries of most views small.
+        // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
         let terms = if self.ledger.raft.read(|ledger| ledger.has_image(image)).1 { None } else { Some(terms) };
         let command = ImageCommand { image, terms, node: self.ledger.shared.node(), signed, action };
         let request = Request::Image(Box::new(command));
@@ -150,7 +150,7 @@ impl RightsDesk {
         Ok(RightsAnswer { commit, image, right: done.right, until: done.until, key })
     }
 
-    /// Why a user may no longer open an image, not even with a view that was spent before.
+    /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
     fn withdrawn(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<Problem> {
         if self.user(owner).is_some_and(|owner| owner.is_expelled) {
             let why = "the owner of this picture was expelled from the cluster: nobody opens it any more";
@@ -160,7 +160,7 @@ impl RightsDesk {
         is_revoked.then(|| RefusedWhy::RightRevoked.problem(id))
     }
 
-    /// Encrypts the image's key to the user's present keys.
+    /// Encrypts the image key for the user's current public key.
     fn release(
         &self,
         image: ImageId,
@@ -181,10 +181,10 @@ impl RightsDesk {
         Ok(BASE64_STANDARD.encode(sealed))
     }
 
-    /// Reads an image's rights. Its owner also gets the audit entries from the first one after number `after`.
+    /// Returns the rights to an image. The owner also gets the audit entries with a number greater than `after`.
     ///
     /// # Errors
-    /// The header is not one of this cluster, or the signer has no right to the image.
+    /// Fails if the header belongs to another cluster or the signer has no right to the image.
     pub async fn look(&self, about: SignedHeader, after: u64) -> Result<Look, Problem> {
         let OpenedHeader { image, terms, .. } = self.open(&about.header)?;
         self.wait_for_latest().await?;
@@ -200,10 +200,10 @@ impl RightsDesk {
         Ok(Look { commit, image, owner, expires, right, owned })
     }
 
-    /// A page of the signer's own images in the order of their ids, from the first one after `after`.
+    /// Returns a page of the signer's images in ID order, starting after `after`.
     ///
     /// # Errors
-    /// No majority confirms what the latest state is.
+    /// Fails if the read barrier cannot reach a quorum.
     pub async fn images(&self, signer: Authenticated, after: Option<ImageId>) -> Result<Images, Problem> {
         self.wait_for_latest().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
@@ -217,10 +217,10 @@ impl RightsDesk {
         Ok(Images { commit, images: images.into_iter().map(owned).collect(), more })
     }
 
-    /// Makes the header of an image that a client locks by itself.
+    /// Creates the header for an image that the client seals locally.
     ///
     /// # Errors
-    /// The rights, the name, the type or the size are refused, or `data_key` does not open.
+    /// Fails if the rights, name, media type or size are invalid, or `data_key` cannot be decrypted.
     pub fn wrap(&self, signer: Authenticated, asked: HeaderRequest) -> Result<HeaderAnswer, Problem> {
         let HeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } = asked;
         let bad = |detail: String| Problem::new(ProblemCode::BadRequest, detail);
@@ -245,7 +245,7 @@ impl RightsDesk {
         let purpose = SealedFor::LocalSeal { cluster, user: signer.user, id: signer.id };
         let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad(format!("data_key: {error}")))?;
         let ring = self.tools.keys.ring();
-        // The client may have encrypted the data key just before a rotation.
+        // Try all keys: the client may have encrypted the data key just before a rotation.
         let mut readers = ring.keys().map(|key| ClusterReader::new(key.secret_bytes()));
         let data_key = readers.find_map(|reader| reader.open(&data_key, &purpose));
         let data_key: Option<[u8; 32]> = data_key.and_then(|key| key.try_into().ok());

@@ -1,6 +1,6 @@
-//! Links at this node: makes them for their owners, and answers whoever opens one.
+//! Share links: management by their owners, and access by recipients.
 //!
-//! Whoever opens a link shows its token and signs nothing. A guessed token costs no log entry.
+//! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,17 +24,17 @@ use super::blobs::Turn;
 use super::rights::{OpenedHeader, RightsDesk};
 use super::signer::Authenticated;
 
-/// The longest note of a link.
+/// Maximum size of a share link's note.
 const NOTE_BYTES: usize = 1024;
 
-/// How many entries of a picture's audit chain are searched for the last view.
+/// Number of trailing audit entries searched for an image's most recent view.
 const ENTRIES: u64 = 64;
 
 impl RightsDesk {
-    /// Makes a link.
+    /// Creates a share link.
     ///
     /// # Errors
-    /// The pictures are not the signer's or not kept, or the ledger refuses.
+    /// Fails if the signer does not own the images, a blob is missing or the ledger rejects the command.
     pub async fn make_link(&self, signer: Authenticated, asked: LinkRequest) -> Result<LetterAnswer, Problem> {
         let bad = |detail: String| Err(Problem::new(ProblemCode::BadRequest, detail));
         let LinkRequest { id, until, list, pictures, views, note } = asked;
@@ -63,10 +63,10 @@ impl RightsDesk {
         self.change_links(signer, LinkAction::Make { link, most_bytes: self.kept.most_user_bytes }).await
     }
 
-    /// Takes a link of the signer back.
+    /// Revokes one of the signer's share links.
     ///
     /// # Errors
-    /// There is no such link.
+    /// Fails if the link does not exist.
     pub async fn close_link(&self, signer: Authenticated, number: u64) -> Result<LetterAnswer, Problem> {
         self.change_links(signer, LinkAction::Close { number }).await
     }
@@ -87,17 +87,18 @@ impl RightsDesk {
         Ok(LetterAnswer { commit, number, state })
     }
 
-    /// The signer's links.
+    /// Lists the signer's share links.
     ///
     /// # Errors
-    /// No majority confirms what the latest state is.
+    /// Fails if the read barrier cannot reach a quorum.
     pub async fn links(&self, signer: Authenticated) -> Result<Vec<PictureLink>, Problem> {
         self.wait_for_latest().await?;
         let (_, ledger) = self.ledger.raft.ledger();
         Ok(ledger.links().owned_by(signer.user).map(|(id, link)| seen_by_owner(&ledger, id, link)).collect())
     }
 
-    /// Finds a link by its id, also if it was made just now.
+    /// Returns a ledger snapshot in which to look up link `id`. If the link is unknown locally, catches up first,
+    /// because it may have just been created.
     async fn find_link(&self, id: UserId) -> Result<Ledger, Problem> {
         let ledger = self.ledger.raft.ledger().1;
         if ledger.open_link(id).is_some() {
@@ -107,10 +108,10 @@ impl RightsDesk {
         Ok(self.ledger.raft.ledger().1)
     }
 
-    /// What whoever has a link may know before a view is spent.
+    /// Returns the link metadata that a recipient can read without using a view.
     ///
     /// # Errors
-    /// The link does not work.
+    /// Fails if the link is unknown, expired or revoked.
     pub async fn look_at_link(&self, id: UserId) -> Result<LinkLook, Problem> {
         let ledger = self.find_link(id).await?;
         let link = ledger.open_link(id).ok_or_else(no_such_link)?;
@@ -118,20 +119,21 @@ impl RightsDesk {
         Ok(LinkLook { until: link.until, list: link.list.hash, left })
     }
 
-    /// Opens a kept file of a link.
+    /// Opens one of a share link's blobs.
     ///
     /// # Errors
-    /// The link does not work, or does not have this file.
+    /// Fails if the link is invalid or does not reference the blob.
     pub async fn file_of_link(&self, id: UserId, hash: FileHash) -> Result<(File, KeptFile, Turn), Problem> {
         let ledger = self.find_link(id).await?;
         let file = ledger.open_link(id).and_then(|link| link.file(hash)).ok_or_else(no_such_link)?;
         self.kept.open_for_link(id, file).await
     }
 
-    /// Spends a view of a link, and returns the cluster's key of the picture. It opens nothing without the key in the link's list.
+    /// Uses one view of a share link and returns the image's data key. The key is useless without the outer key from
+    /// the link's image list.
     ///
     /// # Errors
-    /// The link does not work, or has no view left.
+    /// Fails if the link is invalid or has no views left.
     pub async fn view_by_link(&self, id: UserId, asked: LinkViewRequest) -> Result<LinkView, Problem> {
         let OpenedHeader { image, wrap, .. } = self.open_base64(&asked.header)?;
         let ledger = self.find_link(id).await?;
@@ -154,7 +156,7 @@ fn no_such_link() -> Problem {
     Problem::new(ProblemCode::NotFound, RefusedWhy::NoSuchLink.to_string())
 }
 
-/// The rights of a link to its pictures.
+/// Returns the link's rights to each of its images.
 fn rights(ledger: &Ledger, id: UserId, link: &OpenLink) -> BTreeMap<ImageId, Right> {
     let right = |image: &ImageId| Some((*image, *ledger.image(*image)?.rights.get(&id)?));
     link.pictures.keys().filter_map(right).collect()

@@ -1,29 +1,30 @@
-//! The signer of a request: as its headers claim, and as a node has verified.
+//! The signer of a request, before and after verification.
 
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::identity::Authorization;
 use image_cloud_base::protocol::user::Signed;
 
-/// The signature in the headers of a request, not verified yet. The handler that reads the body compares its hash.
+/// An unverified signature from the request headers. The handler that reads the body checks the body hash.
 #[derive(Clone, Debug)]
 pub struct Claim {
     pub authorization: Authorization,
     pub id: RequestId,
     pub method: String,
-    /// Path and query, as they came.
+    /// The raw path and query.
     pub path: String,
 }
 
-/// The user whose signature a node has checked.
+/// A user whose signature has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Authenticated {
     pub user: UserId,
-    /// The part of the signature that goes into the log. Applying the entry compares it with the keys and the date of that moment.
+    /// The signature metadata that is written to the log. When the entry is applied, it is checked against the user's
+    /// keys and the entry's timestamp.
     pub signed: Signed,
     pub id: RequestId,
 }
 
-/// The header of a locked picture, and the user who sent it.
+/// The header of a sealed image, and the user who sent it.
 #[derive(Clone, Debug)]
 pub struct SignedHeader {
     pub signer: Authenticated,

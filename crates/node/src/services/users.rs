@@ -1,4 +1,4 @@
-//! Users: registers them, lists them, and checks their signatures.
+//! User registration, lookup and signature verification.
 
 use std::collections::BTreeMap;
 
@@ -18,38 +18,38 @@ use super::rights::RightsDesk;
 use super::signer::{Authenticated, Claim};
 use crate::jobs::random_bytes;
 
-/// The most users in one answer.
 const USERS_LIMIT: usize = 1000;
 
-/// How long a user may take to register with new keys, in milliseconds: a week, as for an invitation.
+/// Time to register new keys after a reset: one week, the same as for an invitation.
 const RESET_MS: u64 = 7 * 24 * 3_600_000;
 
-/// How far a signature's time may be from the cluster's date before this node refuses it without asking the log, in milliseconds: ten
-/// minutes.
+/// A signature whose timestamp differs from cluster time by more than this (ten minutes) is rejected without proposing
+/// a log entry.
 const FAR_OFF_MS: u64 = 5 * SIGNED_WITHIN_MS;
 
-/// `Retry-After` while the cluster's level is too low for an invitation with a name, in milliseconds.
+/// `Retry-After` value while the cluster version is too old for named invitations, in milliseconds.
 const LEVEL_PAUSE_MS: u64 = 100;
 
-/// Which users are asked for.
+/// Selects the users to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WhichUsers {
     Named(String),
     Id(UserId),
-    /// A page of the users in the order of their ids, from the first one after this id.
+    /// A page of users in ID order, starting after this ID.
     After(Option<UserId>),
 }
 
 impl RightsDesk {
-    /// The cluster's date, whatever the node's own clock shows.
+    /// Returns the cluster time, which is independent of the local clock.
     pub fn date(&self) -> Date {
         self.ledger.raft.date()
     }
 
-    /// The cluster's id, public key and date, which a client needs in order to sign. The last two fields are about the caller.
+    /// Returns the cluster ID, public key and time that a client needs to sign requests. `needs_invitation` and `nodes`
+    /// depend on the client.
     ///
     /// # Errors
-    /// The node has not learned the cluster id yet.
+    /// Fails if the cluster ID is not known yet.
     pub fn identity(&self, needs_invitation: bool, nodes: Vec<String>) -> Result<ClusterIdentity, Problem> {
         let cluster_key = self.tools.keys.current();
         let reader = ClusterReader::new(cluster_key.secret_bytes());
@@ -64,19 +64,19 @@ impl RightsDesk {
         })
     }
 
-    /// Checks the signature of a registered user.
+    /// Verifies the signature of a registered user.
     ///
     /// # Errors
-    /// The signature is wrong, or not that of a user.
+    /// Fails if the signature is invalid or the signer is not registered.
     pub async fn authenticate(&self, claim: Claim) -> Result<Authenticated, Problem> {
         let key = self.key_of(&claim).await?;
         self.check_signature(&claim, &key)
     }
 
-    /// Registers a user. The claim must be signed with the keys in `registration`.
+    /// Registers a user. The request must be signed with the keys in `registration`.
     ///
     /// # Errors
-    /// The signature, the name, the keys or the invitation are refused.
+    /// Fails if the signature, name, keys or invitation are invalid.
     pub async fn register(
         &self,
         claim: Claim,
@@ -94,13 +94,13 @@ impl RightsDesk {
                 let ids = [invitation_id(&secret, Some(&name)), invitation_id(&secret, None)];
                 let find = || self.ledger.raft.read(|ledger| ids.into_iter().find(|id| ledger.is_invited(*id))).1;
                 let is_user = self.user(user).is_some();
-                // A guessed invitation must not cost a log entry, so look it up before proposing.
+                // Look up the invitation before proposing, so that guessing cannot create log entries.
                 let mut found = find();
                 if found.is_none() && !is_user {
                     self.wait_for_latest().await?;
                     found = Some(find().ok_or_else(|| RefusedWhy::NotInvited.problem(id))?);
                 }
-                // For somebody who is a user already, the ledger does not look at the invitation.
+                // The ledger ignores the invitation if the user is already registered.
                 Admission::Invited(found.unwrap_or(ids[0]))
             }
             None if needs_invitation => return Err(RefusedWhy::NotInvited.problem(id)),
@@ -109,7 +109,7 @@ impl RightsDesk {
         let command = UserCommand::Register { name: name.clone(), keys, admission };
         let commit = self.change_users(Caller::User(user), id, Some(signed), command).await?;
         self.wait_for_latest().await?;
-        // Somebody with new keys for an old name is still that user.
+        // A user who re-registers after a key reset keeps their original ID.
         let known = self.ledger.raft.read(|ledger| ledger.user_named(&name)).1;
         let user = known.filter(|known| known.keys == keys).map_or(user, |known| known.id);
         Ok(UserChanged { commit, user })
@@ -118,7 +118,7 @@ impl RightsDesk {
     /// Replaces the signer's keys.
     ///
     /// # Errors
-    /// The new keys are refused, or the old ones have been replaced meanwhile.
+    /// Fails if the new keys are invalid or the old keys were replaced concurrently.
     pub async fn rotate(&self, signer: Authenticated, to: UserKeys) -> Result<UserChanged, Problem> {
         check_keys(&to)?;
         let Authenticated { user, signed, id } = signer;
@@ -127,11 +127,11 @@ impl RightsDesk {
         Ok(UserChanged { commit, user })
     }
 
-    /// Makes an invitation that is valid for `for_ms` milliseconds. Returns its secret and its end. With a `name`, it registers nobody under
-    /// another one.
+    /// Creates an invitation that is valid for `for_ms` milliseconds, optionally restricted to `name`. Returns its
+    /// secret and expiry time.
     ///
     /// # Errors
-    /// The name is taken, or too many invitations are open.
+    /// Fails if the name is taken or too many invitations are pending.
     pub async fn invite(
         &self,
         id: RequestId,
@@ -140,7 +140,7 @@ impl RightsDesk {
     ) -> Result<([u8; SECRET_BYTES], Date), Problem> {
         if let Some(name) = name {
             if self.ledger.raft.level() < Level::NAMED_INVITATIONS {
-                // A new cluster reaches the level a moment after its start.
+                // A new cluster reaches this version shortly after it starts.
                 let detail = "not all nodes know invitations with a name yet: if some run the older release, replace their programs, then run \
                               `client upgrade finish`";
                 return Err(Problem::new(ProblemCode::NoClusterId, detail).retry_after(LEVEL_PAUSE_MS));
@@ -158,17 +158,19 @@ impl RightsDesk {
         Ok((secret, until))
     }
 
+    /// Removes a user from the cluster.
+    ///
     /// # Errors
-    /// There is no such user.
+    /// Fails if the user does not exist.
     pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChanged, Problem> {
         let commit = self.change_users(Caller::Administrator, id, None, UserCommand::Expel { user }).await?;
         Ok(UserChanged { commit, user })
     }
 
-    /// Lets a user whose keys are lost register the name again, with other keys, for a week.
+    /// Allows a user who lost their keys to re-register the same name with new keys within a week.
     ///
     /// # Errors
-    /// There is no such user, or the cluster's upgrade is not finished.
+    /// Fails if the user does not exist or the cluster upgrade is not finalized.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChanged, Problem> {
         if self.ledger.raft.level() < Level::KEEPS_PICTURES {
             let detail = "not all nodes know this command yet: finish the upgrade with `client upgrade finish`";
@@ -179,8 +181,10 @@ impl RightsDesk {
         Ok(UserChanged { commit, user })
     }
 
+    /// Lists the users that match `which`.
+    ///
     /// # Errors
-    /// No majority confirms what the latest state is.
+    /// Fails if the read barrier cannot reach a quorum.
     pub async fn users(&self, which: WhichUsers) -> Result<Users, Problem> {
         self.wait_for_latest().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
@@ -194,10 +198,10 @@ impl RightsDesk {
         Ok(Users { commit, users, more })
     }
 
-    /// Finds the users with these names or ids in this node's own copy of the state, because locking a picture must work without a quorum.
+    /// Resolves user names or IDs from the local state, because sealing must work without a quorum.
     ///
     /// # Errors
-    /// A name is unknown, or a user is named twice.
+    /// Fails if a user is unknown or listed twice.
     pub fn resolve(&self, rights: Vec<(String, u64)>) -> Result<BTreeMap<UserId, u64>, Problem> {
         let mut resolved = BTreeMap::new();
         for (name, views) in rights {
@@ -225,7 +229,8 @@ impl RightsDesk {
         Ok(self.write(Write { caller, id, request }).await?.answer.commit)
     }
 
-    /// The key that a claim must be signed with. If this node does not know the user or the key, it first reads the latest state.
+    /// Returns the public key that must have signed `claim`. If the user or key is unknown locally, catches up with the
+    /// leader first.
     async fn key_of(&self, claim: &Claim) -> Result<PublicKey, Problem> {
         let (user, key) = (claim.authorization.user, claim.authorization.key);
         let is_current = |found: &User| found.keys.id() == key && !found.is_expelled;
@@ -250,7 +255,8 @@ impl RightsDesk {
             let detail = "the signature does not fit the request: it was made for another request, another cluster, or with other keys";
             return Err(Problem::new(ProblemCode::SignatureRefused, detail));
         }
-        // `apply` checks the time exactly, with the date of the log entry. A signature that cannot pass that check must not cost an entry.
+        // `apply` checks the timestamp precisely against the log entry. This coarse check avoids an entry for a
+        // signature that would certainly fail.
         let now = self.date();
         if at.0.abs_diff(now.0) > FAR_OFF_MS {
             return Err(RefusedWhy::NotOfThisTime { now_unix_ms: now.0 }.problem(*id));
@@ -259,21 +265,21 @@ impl RightsDesk {
     }
 }
 
-/// The hash under which the ledger keeps an invitation. The secret itself is not stored. The hash of an invitation for one name contains that
-/// name, so the same secret with another name is the secret of no invitation.
+/// Derives the hash under which the ledger stores an invitation; the secret itself is never stored. A named invitation
+/// includes the name in the hash, so its secret is invalid for any other name.
 fn invitation_id(secret: &str, name: Option<&str>) -> InvitationId {
     let secret = secret.trim();
     InvitationId(match name {
         None => blake3::derive_key("image-cloud 2026 invitation v1", secret.as_bytes()),
         Some(name) => {
-            // A name has no space, so the two parts cannot be divided in another way.
+            // Names cannot contain spaces, so the concatenation is unambiguous.
             let both = format!("{secret} {}", name.to_lowercase());
             blake3::derive_key("image-cloud 2026 invitation for a name v1", both.as_bytes())
         }
     })
 }
 
-/// Refuses keys to which nothing can be encrypted. Their user would spend views and still not get an image's key.
+/// Rejects an unusable key agreement key. Its user would consume views without ever receiving an image key.
 fn check_keys(keys: &UserKeys) -> Result<(), Problem> {
     if keys.agreement.takes_seals() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The cluster's keys in a running node, which follows changes of the files on disk.
+//! An in-memory cache of the cluster keys that reloads when the key files change.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,31 +15,32 @@ use image_cloud_base::time::{self, Moment};
 use image_cloud_image::{ClusterKey, Header, ImageError, KeyRing, Wrap};
 use parking_lot::Mutex;
 
-/// How old the keys in memory may be when a header is opened. So an image may still open for this long after its key was retired.
+/// Maximum age of the cached keys when opening a header. An image may still open for this long after its key is
+/// retired.
 pub const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// The keys in a directory. They are read again whenever one of the two files has changed, so a rotation or a retirement needs no signal,
-/// which somebody could forget.
+/// The cluster keys from a directory. They are reloaded whenever either key file changes, so rotating or retiring a key
+/// requires no signal.
 ///
-/// Checking the files takes a few microseconds. Locking an image takes so much longer that each checks them. For a view it would be a
-/// fortieth of the work, so views use keys that were checked within [`LOOK_EVERY`].
+/// Checking the files takes a few microseconds. That is negligible for sealing, which always checks. It would be 2.5%
+/// of the cost of a view, so views accept keys checked within [`LOOK_EVERY`].
 #[derive(Debug)]
 pub struct Keys {
     directory: PathBuf,
     loaded: Mutex<Loaded>,
 }
 
-/// The keys in memory, and the files that they come from.
+/// The cached keys and the file versions that they were read from.
 #[derive(Debug)]
 struct Loaded {
     checked_at: Moment,
     files: [FileVersion; 2],
-    /// The files that could not be read, once the log has said so.
+    /// File versions whose read error has already been logged.
     unreadable: Option<[FileVersion; 2]>,
     ring: Arc<KeyRing>,
 }
 
-/// Shows whether a file has changed: a rename brings another inode, and a write another time of change.
+/// File metadata for change detection: a rename changes the inode, and a write changes the ctime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileVersion {
     Missing,
@@ -65,31 +66,31 @@ impl FileVersion {
 }
 
 impl Keys {
-    /// Reads the keys in a directory.
+    /// Loads the keys from `directory`.
     ///
     /// # Errors
-    /// A file that is missing, too open or damaged; a current key that was retired.
+    /// Fails if a file is missing, corrupt or has insecure permissions, or if the current key is retired.
     pub fn open(directory: &Path) -> Result<Keys, SecretsError> {
         let (checked_at, files) = (time::now(), FileVersion::both(directory));
         let loaded = Loaded { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
         Ok(Keys { directory: directory.to_owned(), loaded: Mutex::new(loaded) })
     }
 
-    /// The keys as they are on disk. If they cannot be read, the previous ones stay in use, and the log says so once.
+    /// Returns the keys currently on disk. If they are unreadable, logs the error once and returns the previous keys.
     pub fn ring(&self) -> Arc<KeyRing> {
         self.ring_checked_within(Duration::ZERO)
     }
 
-    /// Opens a header with keys that are at most [`LOOK_EVERY`] old. If that fails, checks the files and tries again, as another node may
-    /// have made the header under a new key.
+    /// Opens a header with keys at most [`LOOK_EVERY`] old. On failure, reloads and retries, because another node may
+    /// have sealed the header with a new key.
     ///
     /// # Errors
-    /// No key opens the header.
+    /// Fails if no key opens the header.
     pub fn open_header(&self, header: &Header) -> Result<Wrap, ImageError> {
         self.ring_checked_within(LOOK_EVERY).open(header).or_else(|_| self.ring().open(header))
     }
 
-    /// The keys. The files are checked unless that was done less than `age` ago.
+    /// Returns the keys, checking the files first unless the last check is less than `age` old.
     fn ring_checked_within(&self, age: Duration) -> Arc<KeyRing> {
         let mut loaded = self.loaded.lock();
         let now = time::now();
@@ -97,7 +98,7 @@ impl Keys {
             return Arc::clone(&loaded.ring);
         }
         loaded.checked_at = now;
-        // Note the state of the files before reading them, so that the next check sees a change in between.
+        // Stat the files before reading them, so that the next check detects a concurrent change.
         let files = FileVersion::both(&self.directory);
         if files != loaded.files {
             match read_ring(&self.directory) {
@@ -106,7 +107,7 @@ impl Keys {
                     log::info!("the cluster keys were read anew: new images are locked under {}", ring.current().id());
                     loaded.ring = Arc::new(ring);
                 }
-                // Each check tries again, but logs the error only once.
+                // Every check retries, but the error is logged only once.
                 Err(error) if loaded.unreadable != Some(files) => {
                     loaded.unreadable = Some(files);
                     log::error!("the cluster keys stay as they were: {error}");
@@ -117,20 +118,20 @@ impl Keys {
         Arc::clone(&loaded.ring)
     }
 
-    /// The files of the keys, for a node whose current key is an old one here.
+    /// Returns the contents of both key files if `theirs`, a peer's current key, has been superseded here.
     pub fn newer_than(&self, theirs: KeyId) -> Option<(String, String)> {
         key_ring::newer_than(&self.directory, theirs).ok().flatten()
     }
 
-    /// Replaces the keys by those of another node.
+    /// Replaces the local keys with a peer's.
     ///
     /// # Errors
-    /// They are no newer keys of this cluster, or the system refuses.
+    /// Fails if they are not newer keys of this cluster, or on an I/O error.
     pub fn adopt(&self, current: &str, old: &str) -> Result<KeyId, SecretsError> {
         key_ring::adopt(&self.directory, current, old)
     }
 
-    /// The key under which new images are sealed.
+    /// Returns the key used to seal new images.
     pub fn current(&self) -> ClusterKey {
         self.ring().current().clone()
     }

@@ -1,4 +1,4 @@
-//! The latest events of this node. Any thread may read them.
+//! A thread-safe ring buffer of this node's recent events.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
 use parking_lot::Mutex;
 
-/// How many events are kept. A gap in the numbers tells a reader that older events were dropped.
+/// Number of events retained. Clients detect evicted events by a gap in the sequence numbers.
 const CAPACITY: usize = 1024;
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Events {
         ring.kept.push_back(event);
     }
 
-    /// The kept events from number `since` on, oldest first.
+    /// Returns the retained events with a sequence number of at least `since`, oldest first.
     pub fn since(&self, since: u64) -> Vec<Event> {
         let ring = self.ring.lock();
         ring.kept.iter().filter(|event| event.seq >= since).cloned().collect()

@@ -10,15 +10,17 @@ use super::shared::Shared;
 use crate::raft::RaftNode;
 use crate::transport::Links;
 
-/// How long there must have been no leader before a caller is told "no quorum". Until then, or while a majority answers, it is told "no
-/// leader".
+/// Time without a leader after which requests fail with "no quorum". Before that, or while a quorum is reachable, they
+/// fail with "no leader".
 pub const NO_QUORUM_AFTER: Duration = Duration::from_secs(1);
 
-/// How long there must have been no leader before a majority counts as lost.
+/// Time without a leader after which the quorum is considered lost.
 const LEADERLESS: Duration = Duration::from_secs(3);
 
-/// The members whose data is lost, if no majority is left without them. After an absence, a node also meets new incarnations that it does
-/// not know yet, until the leader tells it of them. So the result is empty unless there has been no leader for a while.
+/// Returns the members that lost their data, if the rest cannot form a quorum.
+///
+/// A node that was offline also sees unknown incarnations until the leader updates its membership. The result is
+/// therefore empty unless there has been no leader for `LEADERLESS`.
 pub fn lost_majority(links: &Links, raft: &RaftNode, shared: &Shared) -> Vec<NodeId> {
     match without_quorum(shared) {
         Some(quiet) if quiet >= LEADERLESS => {
@@ -28,8 +30,8 @@ pub fn lost_majority(links: &Links, raft: &RaftNode, shared: &Shared) -> Vec<Nod
     }
 }
 
-/// How long this node has known no leader that a majority has confirmed. `None` if it knew one within the last second. A leader that hears
-/// no majority does not count.
+/// Returns how long this node has had no quorum-confirmed leader, or `None` if it had one within the last second. A
+/// leader without a quorum does not count.
 pub fn without_quorum(shared: &Shared) -> Option<Duration> {
     let quiet = time::now().since(shared.leaderless_since()?);
     (quiet >= NO_QUORUM_AFTER).then_some(quiet)

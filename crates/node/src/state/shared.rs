@@ -1,4 +1,4 @@
-//! State that the node actor shares with other threads: its view of the cluster, its events, and whether it is Failed.
+//! State that the node actor shares with other threads: its view of the cluster, its events and its failure state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,36 +17,36 @@ use tokio::sync::watch;
 
 use super::event_log::Events;
 
-/// The state of the node, and its coordinator. The actor publishes every change.
+/// The node's state and its current coordinator. The actor publishes every change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct View {
-    /// The node's state as clients see it.
+    /// The state reported to clients.
     pub state: NodeState,
     pub term: Term,
-    /// The coordinator, if the node knows a confirmed one.
+    /// The confirmed coordinator, if one is known.
     pub coordinator: Option<Leadership>,
 }
 
 /// State that the node actor shares with other threads.
 #[derive(Debug)]
 pub struct Shared {
-    /// This node, in this incarnation.
+    /// This node's ID and incarnation.
     pub member: MemberId,
     /// The node's HTTP address.
     pub address: SocketAddr,
-    /// The addresses that the node tells others. If it is one of the first members, the membership contains them.
+    /// The addresses that this node advertises. For an initial member, they are recorded in the membership.
     pub place: Place,
     pub events: Events,
     view: watch::Sender<View>,
     failures: AtomicU64,
-    /// Since when no coordinator is known, in microseconds plus one; 0 while one is known.
+    /// Time at which the coordinator was lost, in microseconds plus one. Zero while a coordinator is known.
     leaderless_since: AtomicU64,
-    /// When each other member was heard last.
+    /// Arrival time of each peer's last heartbeat.
     heard: Mutex<BTreeMap<MemberId, Moment>>,
     last_refusal: Mutex<Option<Moment>>,
-    /// What the node has of everything that can run out, and what it warns of.
+    /// The latest resource measurements and the health warnings derived from them.
     pub signs: Mutex<(Resources, Vec<Warning>)>,
-    /// How often and when somebody asked whether the node is ready, as a load balancer does.
+    /// Number of readiness probes and the time of the last one, used to detect a load balancer.
     pub asked_ready: Mutex<(u64, Moment)>,
 }
 
@@ -80,7 +80,7 @@ impl Shared {
         *self.view.borrow()
     }
 
-    /// Receives the view whenever it changes.
+    /// Subscribes to view changes.
     pub fn views(&self) -> watch::Receiver<View> {
         self.view.subscribe()
     }
@@ -102,29 +102,29 @@ impl Shared {
         });
     }
 
-    /// Since when no coordinator is known; `None` while one is known.
+    /// Returns the time at which the coordinator was lost, or `None` while one is known.
     pub fn leaderless_since(&self) -> Option<Moment> {
         self.leaderless_since.load(Ordering::Acquire).checked_sub(1).map(Moment)
     }
 
-    /// Notes a heartbeat of `member`.
+    /// Records a heartbeat from `member`.
     pub fn hear(&self, member: MemberId, at: Moment) {
         self.heard.lock().insert(member, at);
     }
 
-    /// The members that were heard within this time, and the node itself.
+    /// Returns this node and the members that sent a heartbeat in the last `within`.
     pub fn present(&self, within: Duration) -> BTreeSet<MemberId> {
         let (now, heard) = (time::now(), self.heard.lock());
         let present = heard.iter().filter(|(_, at)| now.since(**at) < within).map(|(member, _)| *member);
         present.chain([self.member]).collect()
     }
 
-    /// How often the node has failed.
+    /// Returns the number of simulated failures so far.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Acquire)
     }
 
-    /// If the node is Failed, a future that resolves when the failure ends.
+    /// If the node is Failed, returns a future that resolves when the failure ends.
     pub fn until_failure_ends(&self) -> Option<BoxFuture<'static, ()>> {
         if self.view().state != NodeState::Failed {
             return None;
@@ -132,14 +132,14 @@ impl Shared {
         let mut views = self.view.subscribe();
         Some(
             async move {
-                // An error means that the node is stopping, which ends the silence as well.
+                // An error means that the node is stopping, which also ends the wait.
                 let _ = views.wait_for(|view| view.state != NodeState::Failed).await;
             }
             .boxed(),
         )
     }
 
-    /// Resolves when the node begins to stop, at once if it has.
+    /// Resolves once the node is stopping.
     pub fn until_stopping(&self) -> BoxFuture<'static, ()> {
         let mut views = self.view.subscribe();
         async move {
@@ -148,7 +148,8 @@ impl Shared {
         .boxed()
     }
 
-    /// Records that somebody showed a wrong admin token, at most once in ten seconds: whoever tries many must not drown the rest.
+    /// Records an invalid admin token, at most once every ten seconds, so that a brute-force attempt cannot flood the
+    /// event log.
     pub fn tell_of_refusal(&self, from: String) {
         let now = time::now();
         let mut last = self.last_refusal.lock();
@@ -158,7 +159,7 @@ impl Shared {
         }
     }
 
-    /// Records an event with the term and state of this moment, and logs it in the same words.
+    /// Records an event with the current term and state, and also writes it to the log.
     pub fn record(&self, level: log::Level, what: EventKind) {
         let view = self.view();
         log::log!(level, "node {} term {} {}: {what}", self.node(), view.term, view.state);

@@ -1,4 +1,4 @@
-//! Opens the connections to a peer: chooses the address, pauses between attempts, and logs what changes.
+//! Outbound connection management for one peer: address selection, reconnect backoff and logging of state changes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,7 +21,7 @@ use crate::transport::tls::NodeTls;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Opens the connections to one peer for one purpose, one after the other.
+/// Opens and reopens the connection to one peer for one purpose.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub to: NodeId,
@@ -29,15 +29,15 @@ pub(crate) struct Link {
     pub faults: Faults,
     caller: Caller,
     places: Arc<Places>,
-    /// The peer's incarnation, once a membership has named it.
+    /// The peer's incarnation, set once it appears in a membership.
     incarnation: Arc<OnceLock<Incarnation>>,
     failures: u32,
     next_attempt: Moment,
-    /// The failure that was logged last. A repeated failure is not logged again.
+    /// The last logged error, used to suppress repeats.
     last_logged: Option<String>,
 }
 
-/// Settings and state that all outbound connections of this node share.
+/// Configuration and state shared by all of this node's outbound connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub me: MemberId,
@@ -48,12 +48,12 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Connects within `limit`, or within twice that if this node does not know the cluster's level yet. A leader refuses a member whose
-    /// log is shorter than what that member had confirmed: Raft would send it the wrong entries.
+    /// Connects within `timeout`, or twice that if it must redial with a newer cluster version. A leader rejects a
+    /// member whose log is shorter than it previously acknowledged, because Raft would send it the wrong entries.
     pub async fn greet(&self, to: Target, purpose: Purpose, limit: Duration) -> Result<Connection, DialError> {
         let confirmed = self.logs.confirmed().await;
-        // A node with an older copy of its data keeps connecting, so that it learns of its removal. Its Raft has stopped, so it reports the
-        // log position that it had noted.
+        // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped, so
+        // it reports the recorded log position.
         let old_copy = self.acquaintances.own_status().borrow().old_copy();
         let end = async || match old_copy {
             Some(old_copy) => (Term::default(), old_copy.has),
@@ -61,7 +61,8 @@ impl Caller {
         };
         let address = to.address.clone();
         let connection = match dial(&self.tls, self.me, to.clone(), purpose, limit, end()).await {
-            // This node's log does not have the cluster's new level yet: dial again with the level that the peer has named.
+            // The cluster version change has not reached this node's log yet. Redial with the version that the peer
+            // reported.
             Err(DialError::Wire { error: WireError::OtherLevel(OtherLevel::TooOldHere { cluster }), .. })
                 if cluster <= newest_level() =>
             {
@@ -70,8 +71,8 @@ impl Caller {
             dialled => dialled,
         }?;
         let Introduction { member, last_log, .. } = connection.introduction;
-        // The introduction does not say which term the peer knows. If that is a later term, this node no longer leads, and the peer is
-        // refused for a moment at most.
+        // The handshake response does not include the peer's term. If that term is higher, this node is no longer the
+        // leader and rejects the peer only briefly.
         match confirmed.refusal(member, Term::default(), last_log) {
             Some(refusal) => Err(DialError::Unwelcome { address, refusal }),
             None => Ok(connection),
@@ -79,7 +80,7 @@ impl Caller {
     }
 }
 
-/// The peer at the other end of a link.
+/// The remote end of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
     pub node: NodeId,
@@ -87,12 +88,13 @@ pub(crate) struct Peer {
     pub incarnation: Arc<OnceLock<Incarnation>>,
 }
 
-/// The addresses at which a peer may answer. Its certificate and its incarnation prove that it is the right one.
+/// The candidate addresses of a peer. Its identity is verified by certificate and incarnation, not by address.
 #[derive(Debug)]
 pub(crate) struct Places {
-    /// First the address that the members know; then the configured one, if it differs: all nodes may have moved at once.
+    /// The address from the membership, followed by the configured one if it differs, in case all nodes have moved at
+    /// the same time.
     addresses: Vec<Address>,
-    /// Index of the address at which the peer last answered.
+    /// Index of the address that last connected successfully.
     last: AtomicUsize,
 }
 
@@ -102,17 +104,17 @@ impl Places {
         Places { addresses: [known].into_iter().chain(elsewhere).collect(), last: AtomicUsize::new(0) }
     }
 
-    /// The address that the members know.
+    /// Returns the address from the membership.
     pub fn known(&self) -> &Address {
         &self.addresses[0]
     }
 
-    /// The address at which the peer last answered; if it never has, the one that the members know.
+    /// Returns the address that last connected successfully, defaulting to the one from the membership.
     pub fn last(&self) -> &Address {
         &self.addresses[self.last.load(Ordering::Relaxed)]
     }
 
-    /// Index of the address to try after this many failures in a row.
+    /// Returns the index of the address to try after `failures` consecutive failures.
     fn next(&self, failures: u32) -> usize {
         (self.last.load(Ordering::Relaxed) + failures as usize) % self.addresses.len()
     }
@@ -134,17 +136,17 @@ impl Link {
         }
     }
 
-    /// Applies the simulated faults of this link to what a connection sends.
+    /// Creates a fault injector for a connection to this peer.
     pub fn outlet(&self) -> Outlet {
         Outlet::new(self.faults.clone(), self.to)
     }
 
-    /// How long to wait before the next attempt.
+    /// Returns the time remaining until the next attempt is allowed.
     pub fn pause(&self) -> Duration {
         self.next_attempt.since(time::now())
     }
 
-    /// Makes one attempt to connect.
+    /// Makes a single connection attempt.
     pub async fn connect(&mut self) -> Result<Connection, DialError> {
         let Caller { me, connect_timeout, ref acquaintances, .. } = self.caller;
         let place = self.places.next(self.failures);
@@ -161,7 +163,7 @@ impl Link {
             };
             self.caller.greet(target, self.purpose, connect_timeout).await
         };
-        // The expected incarnation may have become known during the greeting, so compare it again.
+        // The expected incarnation may have been set during the handshake, so check it again.
         let result = result.and_then(|connection| match self.incarnation.get() {
             Some(&incarnation) if incarnation != connection.introduction.member.incarnation => {
                 let here = connection.introduction.member;
@@ -170,8 +172,8 @@ impl Link {
             }
             _ => Ok(connection),
         });
-        // A failure at the configured address says nothing about the peer: the configuration may be outdated, and another node may run
-        // there.
+        // A failure at the fallback address is inconclusive: the configuration may be outdated, and another node may be
+        // running there.
         let counts = result.is_ok() || place == 0;
         if counts {
             acquaintances.note(self.to, &result);
@@ -183,8 +185,8 @@ impl Link {
             Ok(connection) => {
                 self.failures = 0;
                 self.places.last.store(place, Ordering::Relaxed);
-                // Pause before reopening, even after a success. If two processes run as the same node, the peer ends the connection of one
-                // for that of the other, and without the pause they would go on in a tight loop.
+                // Delay reconnects even after a success. If two processes run as the same node, each one's connection
+                // evicts the other's, and they would otherwise reconnect in a tight loop.
                 self.next_attempt = time::now() + PAUSE_MAX;
                 if self.last_logged.take().is_some() {
                     let peer = connection.introduction.member;
@@ -208,7 +210,8 @@ impl Link {
         if self.last_logged.as_ref() == Some(&text) {
             return;
         }
-        // The heartbeat connection speaks for all connections to the peer, so the others log their failures for debugging only.
+        // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
+        // level.
         let level = match self.purpose {
             Purpose::Heartbeat if error.is_misconfiguration() => log::Level::Warn,
             Purpose::Heartbeat => log::Level::Info,

@@ -1,7 +1,7 @@
-//! Opens a connection to a peer: TCP, TLS, preamble, hello, and a check of who answers.
+//! Opens a connection to a peer: TCP, TLS, preamble, hello, and verification of the peer's identity.
 //!
-//! A node opens the connections on which a leader sends entries before it leads, and they wait idle. If the peer's machine has disappeared
-//! by the time that one is used, the connection ends after 2 s without an acknowledgement.
+//! Replication connections are opened before a node becomes leader and stay idle until then. If the peer's host has
+//! disappeared in the meantime, the connection closes after 2 s without an acknowledgment.
 
 use std::io;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::transport::dns::{NoAddress, resolve, unanswered};
 use crate::transport::framing::{FrameReader, WireError, encode_frame, write_within};
 use crate::transport::tls::{NodeTls, PeerStream};
 
-/// Why there is no connection.
+/// A failed connection attempt.
 #[derive(Debug, Error)]
 pub enum DialError {
     #[error(transparent)]
@@ -39,10 +39,10 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Whether only a person can fix this: the configuration or one of the programs is wrong.
+    /// Returns whether the error needs operator action, such as fixing the configuration or upgrading a binary.
     pub fn is_misconfiguration(&self) -> bool {
         match self {
-            // Both refusals end by themselves once all nodes know the membership.
+            // Both resolve once the membership has reached all nodes.
             DialError::Unwelcome {
                 refusal: Refusal::NotAMember { .. } | Refusal::AnotherIncarnation { .. }, ..
             } => false,
@@ -55,12 +55,12 @@ impl DialError {
     }
 }
 
-/// A connection on which both sides have greeted each other.
+/// A connection that has completed the handshake.
 #[derive(Debug)]
 pub struct Connection {
     pub reader: FrameReader<ReadHalf<PeerStream>>,
     pub writer: WriteHalf<PeerStream>,
-    /// What the peer says about itself.
+    /// The peer's identity, addresses and log position from the handshake.
     pub introduction: Introduction,
 }
 
@@ -70,25 +70,24 @@ pub struct Target {
     pub node: NodeId,
     /// The expected incarnation; `None` accepts any.
     pub incarnation: Option<Incarnation>,
-    /// Where it listens for other nodes.
+    /// The peer's node protocol address.
     pub address: Address,
-    /// The level to speak.
+    /// The cluster version to use on this connection.
     pub level: Level,
 }
 
-/// How long an attempt may go unanswered before the name's next IP address is tried beside it.
+/// Time to wait for a connection attempt before also trying the host's next IP address.
 const NEXT_PLACE: Duration = Duration::from_millis(250);
 
-/// How long sent bytes may stay unacknowledged before the connection ends, in milliseconds. By default, TCP would keep a connection that a
-/// power cut or a firewall has ended for many minutes. And after a long partition its backoff would delay the next attempt by as long as
-/// the partition lasted.
+/// How long sent data may remain unacknowledged before the connection is closed. By default, TCP would keep a
+/// connection broken by a power loss or a firewall open for many minutes, and after a long partition its backoff would
+/// delay the next retransmission by as long as the partition lasted.
 const UNHEARD_MS: u32 = 2_000;
 
-/// Connects and greets, within `limit`. `end` returns the latest term that this node knows, and where its log ends. It is polled only after
-/// the TLS handshake, which matters: see [`Confirmed::refusal`](crate::core::membership::admission::Confirmed::refusal).
+/// Connects and completes the handshake within `timeout`.
 ///
-/// # Errors
-/// [`DialError`].
+/// `log_position` resolves to this node's current term and last log position. It must be polled only after the TLS
+/// handshake: see [`Confirmed::refusal`](image_cloud_core::membership::connection_policy::Confirmed::refusal).
 pub async fn dial(
     tls: &NodeTls,
     me: MemberId,
@@ -151,9 +150,9 @@ async fn greet(
     }
 }
 
-/// Connects to whichever IP address of a name answers first. The next address is tried when an earlier one has failed, or has not answered
-/// for a moment (RFC 8305). If none answers, the error is that of the first one that failed: the system sorts addresses that this machine
-/// cannot reach last.
+/// Connects to the first of the host's IP addresses that responds (Happy Eyeballs, RFC 8305). The next address is tried
+/// when an attempt fails or is slow. If all fail, returns the first error, because the resolver sorts unreachable
+/// addresses last.
 async fn connect(address: &Address) -> Result<TcpStream, DialError> {
     let mut places = resolve(address).await?.into_iter();
     let (mut attempts, mut failed) = (FuturesUnordered::new(), None);
@@ -178,7 +177,7 @@ async fn connect(address: &Address) -> Result<TcpStream, DialError> {
     })
 }
 
-/// Checks whether anything listens at `address`, without sending anything.
+/// Checks whether `address` accepts TCP connections, without sending any data.
 pub async fn probe(address: &Address, limit: Duration) -> ProbeOutcome {
     match tokio::time::timeout(limit, connect(address)).await {
         Ok(Ok(_)) => ProbeOutcome::Connected,

@@ -1,4 +1,4 @@
-//! Resolves host names. Each new connection looks its name up again, because the machine may have got another IP address.
+//! DNS resolution. Results are not cached, because a host's IP address may change between connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// A host name that cannot be resolved at the moment.
+/// A failed DNS lookup.
 #[derive(Clone, Debug, Error)]
 #[error("{name} has no address: {why}")]
 pub struct NoAddress {
@@ -20,18 +20,15 @@ pub struct NoAddress {
 type Found = Result<Vec<SocketAddr>, NoAddress>;
 type LookUps = BTreeMap<Address, watch::Receiver<Option<Found>>>;
 
-/// The look-ups that are under way. Callers that need the same name share one look-up, so a resolver that hangs holds one thread for each
-/// name, not for each attempt.
+/// In-flight lookups. Concurrent lookups of the same name are deduplicated, so a hung resolver ties up one thread per
+/// name rather than one per attempt.
 static UNDER_WAY: Mutex<LookUps> = Mutex::new(BTreeMap::new());
 
 fn under_way() -> MutexGuard<'static, LookUps> {
     UNDER_WAY.lock()
 }
 
-/// Resolves an address, best result first. Blocks the calling thread, possibly for many seconds.
-///
-/// # Errors
-/// [`NoAddress`].
+/// Resolves an address, with the preferred result first. Blocks the calling thread, possibly for many seconds.
 pub fn look_up(address: &Address) -> Found {
     match address.fixed() {
         Some(fixed) => Ok(vec![fixed]),
@@ -42,10 +39,7 @@ pub fn look_up(address: &Address) -> Found {
     }
 }
 
-/// Like [`look_up`], but does not block the thread. There is no time limit here: the caller sets one.
-///
-/// # Errors
-/// [`NoAddress`].
+/// Async version of [`look_up`]. The caller is responsible for the timeout.
 pub async fn resolve(address: &Address) -> Found {
     if let Some(fixed) = address.fixed() {
         return Ok(vec![fixed]);
@@ -55,14 +49,14 @@ pub async fn resolve(address: &Address) -> Found {
     answered.unwrap_or_else(|| Err(no_address(address, &io::ErrorKind::Interrupted.into())))
 }
 
-/// Explains a timeout: returns an error if `address` is still being looked up.
+/// Returns an error if `address` is still being resolved. Used to attribute a connect timeout to DNS.
 pub fn unanswered(address: &Address) -> Option<NoAddress> {
     let is_asked = under_way().contains_key(address);
     is_asked.then(|| NoAddress { name: address.host(), why: "the resolver has not answered yet".to_owned() })
 }
 
-/// Starts a look-up in a thread of its own, or joins the one that is under way. In a thread of tokio's pool it would keep a stopping node
-/// waiting for the resolver.
+/// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
+/// delay shutdown.
 fn begin(address: &Address) -> io::Result<watch::Receiver<Option<Found>>> {
     let mut look_ups = under_way();
     if let Some(answer) = look_ups.get(address) {

@@ -1,10 +1,11 @@
-//! The gate between a node and the network: shut while the node simulates a failure.
+//! A switch that isolates a node from the network while it simulates a failure.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// While the gate is shut, the node sends nothing and ignores everything that arrives. Its connections stay open. Clones share one state.
+/// While the gate is closed, the node sends nothing and ignores all inbound traffic, but its connections stay open.
+/// Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Gate {
     shut: Arc<watch::Sender<bool>>,
@@ -17,24 +18,24 @@ impl Default for Gate {
 }
 
 impl Gate {
-    /// Cuts the node off from the network.
+    /// Isolates the node from the network.
     pub fn shut(&self) {
         self.shut.send_replace(true);
     }
 
-    /// Connects the node to the network again.
+    /// Reconnects the node to the network.
     pub fn open(&self) {
         self.shut.send_replace(false);
     }
 
-    /// Whether the node is cut off.
+    /// Returns whether the node is isolated.
     pub fn is_shut(&self) -> bool {
         *self.shut.borrow()
     }
 
     /// Waits until the gate is open.
     pub async fn opened(&self) {
-        // The sender lives in `self`, so the wait can only end because the gate is open.
+        // `self` owns the sender, so this cannot fail.
         let _ = self.shut.subscribe().wait_for(|shut| !*shut).await;
     }
 }

@@ -1,34 +1,35 @@
-//! The simulated faults of a running node's links, and what they do to the frames of a connection.
+//! Fault injection for a running node's network links.
 //!
-//! # The journey of a partition
+//! # Anatomy of a partition
 //!
-//! How links are cut on purpose, and how the cluster reacts. The example is `client partition 3/1,2` while node 3 is coordinator in term 4.
+//! This example shows `client partition 3/1,2` while node 3 is the coordinator in term 4.
 //!
 //! ```text
 //! client          node 3 (coordinator)              nodes 1 and 2
-//!   │ 1 status ─────▶│─────────────────────────────────▶│      every node's present faults
+//!   │ 1 status ─────▶│─────────────────────────────────▶│      current faults of each node
 //!   │ 2 POST faults ▶│ cut_in, cut_out: 1, 2            │ cut_in, cut_out: 3
-//!                    │ 3 sends, and nothing leaves      │ hear nothing: 150 ms later they suspect it
-//!                    │                                  │ 4 each probe finds silence → gone, by 2 of 3
-//!                    │ 5 hears no majority: silent,     │ 6 elect as ever: term 5
-//!                    │   commits nothing, goes on sealing
+//!                    │ 3 outbound frames are dropped    │ no heartbeats: suspected after 150 ms
+//!                    │                                  │ 4 probes time out → dead, by 2 of 3
+//!                    │ 5 no quorum: muted, commits      │ 6 normal election: term 5
+//!                    │   nothing, keeps sealing images
 //!   │ 7 heal ───────▶│─────────────────────────────────▶│
-//!                    │ 8 an append of term 5 arrives: it follows
+//!                    │ 8 receives a term 5 append, becomes follower
 //! ```
 //!
-//! 1. The client reads the present faults first, so that a new cut does not undo an earlier one.
-//! 2. A cut is set at **both** ends: one end drops what it would send, the other what arrives. Delay and loss are set at the sender alone,
-//!    so that each message suffers them once.
-//! 3. This file decides for each message. A delayed one waits in a bounded queue and keeps its order. Over a cut link no connection can be
-//!    opened, and neither end notices that an old one has ended.
-//! 4. A probe finds silence, although the system still answers at the port.
-//! 5. Nobody tells a leader that it has no majority. It notices when it has heard none for 300 ms (E8), and then names no coordinator any
-//!    more.
-//! 6. Nodes 1 and 2 are a majority and agree that node 3 is gone: they elect as after a death (E3).
-//! 7. `client heal` removes the faults. Then each connection on which a request or an answer was lost ends, and the request is sent again.
-//! 8. When the first append of the new leader arrives, node 3 sees the later term and follows.
+//! 1. The client reads the current faults first, so that a new cut does not undo an earlier one.
+//! 2. A cut is set at **both** ends: one drops outbound frames and the other drops inbound frames. Delay and loss are
+//!    set only at the sender, so that they apply once per message.
+//! 3. This module applies the faults to each message. Delayed messages wait in a bounded FIFO queue. No connection can
+//!    be opened over a cut link, and neither end detects that an existing one has closed.
+//! 4. Probes time out, even though the OS still accepts connections on the port.
+//! 5. The leader is not notified that it has lost its quorum. It detects this after 300 ms without quorum contact (E8),
+//!    and then stops reporting a coordinator.
+//! 6. Nodes 1 and 2 form a majority, agree that node 3 is dead, and hold an election as they would after a crash (E3).
+//! 7. `client heal` clears the faults. Every connection that lost a request or response is then closed, and the request
+//!    is retried.
+//! 8. When the new leader's first append arrives, node 3 sees the higher term and becomes a follower.
 //!
-//! A slow link alone causes no election: heartbeats that are all equally late leave no gap.
+//! A slow link alone does not trigger an election, because uniformly delayed heartbeats leave no gap.
 
 #[cfg(test)]
 mod tests;
@@ -47,24 +48,24 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::transport::failure_gate::Gate;
 
-/// How many delayed frames one connection holds. A further one is dropped, as in the queue of a router. Heartbeats every 20 ms fill it in
-/// 20 s: the longest delay plus its jitter.
+/// Maximum number of delayed frames per connection. Further frames are dropped, as in a router queue. Heartbeats at 20
+/// ms intervals fill it in 20 s, which is the maximum delay plus jitter.
 const DELAYED_FRAMES: usize = 1024;
 
-/// How many bytes of delayed frames a connection holds: two of the largest frames.
+/// Maximum total size of the delayed frames per connection: two maximum-size frames.
 const DELAYED_BYTES: usize = 2 * LIMIT_BYTES;
 
-/// How long after a loss a message is sent again. This imitates the retransmission of TCP.
+/// Delay before a lost message is resent, simulating TCP retransmission.
 const RETRANSMISSION_PAUSE: Duration = Duration::from_millis(200);
 
-/// How often a message is sent at most. If every attempt is lost, it never arrives.
+/// Maximum number of times a message is sent before it is dropped permanently.
 const SENDINGS_LIMIT: u32 = 10;
 
-/// How often to check whether a link is healed.
+/// Interval between checks for whether a link has healed.
 const HEAL_CHECK_PAUSE: Duration = Duration::from_millis(20);
 
-/// The simulated faults of a node's links. Clones share one state. While there is no fault, a check costs one atomic load. Delay and loss
-/// affect messages only. A cut also prevents new connections.
+/// The faults injected into a node's network links. Clones share the same state. With no active faults, a check costs
+/// one atomic load. Delay and loss affect only messages, while a cut also blocks new connections.
 #[derive(Clone, Debug)]
 pub struct Faults {
     shared: Arc<Shared>,
@@ -77,23 +78,23 @@ struct Shared {
 }
 
 impl Faults {
-    /// Links to `peers`, without a fault. `seed` decides which messages are lost, and the jitter.
+    /// Creates a fault-free set of links to `peers`. `seed` determines message loss and jitter.
     pub fn new(peers: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         let core = Mutex::new(core::Faults::new(peers, seed));
         Faults { shared: Arc::new(Shared { any: AtomicBool::new(false), core }) }
     }
 
-    /// Replaces the set of peers, because the membership has changed. Peers that stay keep their faults.
+    /// Replaces the set of peers after a membership change. Remaining peers keep their faults.
     pub fn know(&self, peers: impl IntoIterator<Item = NodeId>) {
         let mut core = self.core();
         core.know(peers);
         self.shared.any.store(!core.standing().is_empty(), Ordering::Release);
     }
 
-    /// Replaces all faults; an empty list heals all links. After an error nothing has changed.
+    /// Replaces all faults. An empty list heals every link.
     ///
     /// # Errors
-    /// [`FaultError`].
+    /// Returns [`FaultError`] without changing anything if a fault is invalid.
     pub fn replace(&self, faults: &[LinkFault]) -> Result<(), FaultError> {
         let mut core = self.core();
         core.replace(faults)?;
@@ -101,34 +102,35 @@ impl Faults {
         Ok(())
     }
 
-    /// The faults that are set at the moment.
+    /// Returns the active faults.
     pub fn standing(&self) -> Vec<LinkFault> {
         self.core().standing()
     }
 
-    /// Whether everything that `peer` sends must be ignored.
+    /// Returns whether messages from `peer` must be dropped.
     pub fn cut_in(&self, peer: NodeId) -> bool {
         self.any() && self.core().cuts(peer, Direction::In)
     }
 
-    /// Whether nothing may be sent to `peer`.
+    /// Returns whether messages to `peer` must be dropped.
     pub fn cut_out(&self, peer: NodeId) -> bool {
         self.any() && self.core().cuts(peer, Direction::Out)
     }
 
-    /// Whether the link is cut in at least one direction. Then no connection can be opened, and no request gets an answer.
+    /// Returns whether the link is cut in either direction, which blocks both new connections and request/response
+    /// exchanges.
     pub fn is_cut(&self, peer: NodeId) -> bool {
         self.cut_in(peer) || self.cut_out(peer)
     }
 
-    /// Waits until this node simulates no failure and its link to `peer` is not cut.
+    /// Waits until the gate is open and the link to `peer` is not cut.
     pub async fn healed(&self, gate: &Gate, peer: NodeId) {
         while gate.is_shut() || self.is_cut(peer) {
             tokio::time::sleep(HEAL_CHECK_PAUSE).await;
         }
     }
 
-    /// Whether a message that is sent to `peer` at `now` passes, arrives late or is lost.
+    /// Decides whether a message sent to `peer` at `now` is delivered, delayed or dropped.
     pub(crate) fn verdict(&self, now: Moment, peer: NodeId) -> Verdict {
         if self.any() { self.core().verdict(now, peer, Direction::Out) } else { Verdict::Pass }
     }
@@ -142,7 +144,8 @@ impl Faults {
     }
 }
 
-/// Passes on the frames that one connection sends to a peer: each at once, later or never. They keep their order, as on a TCP connection.
+/// Applies link faults to a connection's outbound frames by passing, delaying or dropping each one. Preserves order, as
+/// TCP does.
 #[derive(Debug)]
 pub struct Outlet {
     faults: Faults,
@@ -156,13 +159,14 @@ impl Outlet {
         Outlet { faults, peer, delayed: VecDeque::new(), bytes: 0 }
     }
 
-    /// Returns the frame if it is to be written now. A delayed frame comes out of [`due`](Self::due) later. A lost one is sent again, so it
-    /// arrives late.
+    /// Returns the frame if it should be written now. A delayed frame is returned later by [`due`](Self::due). A lost
+    /// frame is retransmitted and therefore arrives late.
     pub fn take(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
         self.take_within(SENDINGS_LIMIT, frame)
     }
 
-    /// Like [`take`](Self::take), for a frame that the next one replaces, such as a heartbeat: if it is lost, it is not sent again.
+    /// Like [`take`](Self::take), but without retransmission. For frames that the next one supersedes, such as
+    /// heartbeats.
     pub fn take_once(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
         self.take_within(1, frame)
     }
@@ -186,14 +190,14 @@ impl Outlet {
         None
     }
 
-    /// Returns the next delayed frame when its time has come. Waits for ever while there is none. Cancel safe.
+    /// Waits until the next delayed frame is due and returns it. Never resolves while the queue is empty. Cancel safe.
     pub async fn due(&mut self) -> Vec<u8> {
         loop {
             let Some(due) = self.delayed.front().map(|(due, _)| *due) else { return std::future::pending().await };
             tokio::time::sleep(due.since(time::now())).await;
             if let Some((_, frame)) = self.delayed.pop_front() {
                 self.bytes -= frame.len();
-                // A frame that is under way when the link is cut never arrives.
+                // Frames that are in flight when the link is cut are lost.
                 if !self.faults.cut_out(self.peer) {
                     return frame;
                 }
@@ -201,7 +205,7 @@ impl Outlet {
         }
     }
 
-    /// Drops all delayed frames, because the connection is gone.
+    /// Drops all delayed frames. Called when the connection closes.
     pub fn clear(&mut self) {
         self.delayed.clear();
         self.bytes = 0;

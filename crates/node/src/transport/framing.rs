@@ -1,4 +1,4 @@
-//! Frames on a byte stream. Each begins with its length, which is checked before anything is allocated.
+//! Length-prefixed framing on a byte stream. The length is validated before any allocation.
 
 use std::io;
 use std::time::Duration;
@@ -14,44 +14,44 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::transport::tls_error::{HandshakeError, TlsFault};
 
-/// How long a frame may take to arrive after its first byte, plus the time that its size needs. A caller that sends byte by byte is cut
-/// off.
+/// Time allowed from a frame's first byte to its last, on top of its transfer time. Protects against peers that trickle
+/// data.
 pub const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How much the buffer grows at a time. Memory follows the bytes that have arrived, not the announced length.
+/// Bounds for a single read. The buffer grows with the data received, not with the length prefix.
 const READ_STEP_BYTES: usize = 4 << 10;
 const READ_STEP_MAX_BYTES: usize = 64 << 10;
 
-/// Why a connection cannot go on.
+/// A fatal error on a node protocol connection.
 #[derive(Debug, Error)]
 pub enum WireError {
-    /// The other side is no node.
+    /// The peer does not use the node protocol.
     #[error(transparent)]
     Foreign(#[from] ForeignProtocol),
-    /// One of the two programs does not know the cluster's level.
+    /// One of the two binaries does not support the cluster version.
     #[error(transparent)]
     OtherLevel(#[from] OtherLevel),
     #[error("a frame of {have} bytes was announced, the limit is {limit}")]
     TooLong {
-        /// The announced length.
+        /// The length from the frame's prefix.
         have: usize,
-        /// The longest frame that is accepted here.
+        /// The maximum accepted length.
         limit: usize,
     },
     #[error("the connection ended within a frame")]
     Truncated,
     #[error("a frame was begun and not finished within {} ms", .limit.as_millis())]
     Slow {
-        /// The time that the frame was allowed.
+        /// The timeout that expired.
         limit: Duration,
     },
-    /// The bytes of the frame are no valid message.
+    /// The frame does not contain a valid message.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// The other side is not who it should be, or somebody changed what it sent.
+    /// The peer could not be authenticated, or its data was modified in transit.
     #[error(transparent)]
     Tls(#[from] TlsFault),
-    /// The socket failed.
+    /// A socket error.
     #[error("{0}")]
     Io(io::Error),
 }
@@ -71,12 +71,12 @@ impl From<HandshakeError> for WireError {
     }
 }
 
-/// Reads frames. All methods are cancel safe: what has arrived stays in the buffer.
+/// A buffered frame reader. All methods are cancel safe, because received data stays in the buffer.
 #[derive(Debug)]
 pub struct FrameReader<R> {
     stream: R,
     buffer: Vec<u8>,
-    /// When the first byte of the unfinished frame was seen.
+    /// Arrival time of the first byte of the incomplete frame.
     begun: Option<Moment>,
     frame_timeout: Duration,
 }
@@ -86,17 +86,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         FrameReader { stream, buffer: Vec::new(), begun: None, frame_timeout: FRAME_TIMEOUT }
     }
 
-    /// Replaces [`FRAME_TIMEOUT`].
+    /// Overrides [`FRAME_TIMEOUT`].
     #[cfg(test)]
     pub fn with_frame_timeout(mut self, limit: Duration) -> Self {
         self.frame_timeout = limit;
         self
     }
 
-    /// Reads the preamble, and returns its level; `None` if the stream ends before its first byte.
-    ///
-    /// # Errors
-    /// [`WireError`].
+    /// Reads the preamble and returns its cluster version, or `None` on EOF before the first byte.
     pub async fn preamble(&mut self) -> Result<Option<Level>, WireError> {
         while self.buffer.len() < PREAMBLE_BYTES {
             if !self.fill(PREAMBLE_BYTES).await? {
@@ -109,10 +106,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(frame::level_of(bytes)?))
     }
 
-    /// Reads the next message, of at most `limit` bytes. Returns `None` if the stream has ended between two frames.
-    ///
-    /// # Errors
-    /// [`WireError`].
+    /// Reads the next message, which may be at most `limit` bytes long. Returns `None` on EOF at a frame boundary.
     pub async fn message<T: DeserializeOwned>(&mut self, limit: usize) -> Result<Option<T>, WireError> {
         while self.buffer.len() < 4 {
             if !self.fill(4).await? {
@@ -133,7 +127,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(message))
     }
 
-    /// Reads once into the buffer, which needs `target` bytes in all. Returns false if the stream has ended and the buffer is empty.
+    /// Performs one read toward a total of `needed` buffered bytes. Returns `false` on EOF with an empty buffer.
     async fn fill(&mut self, target: usize) -> Result<bool, WireError> {
         let room = (target - self.buffer.len()).clamp(READ_STEP_BYTES, READ_STEP_MAX_BYTES);
         self.buffer.reserve(room);
@@ -166,17 +160,17 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.buffer.capacity()
     }
 
-    /// Reads and drops all input until the stream ends.
+    /// Reads and discards all input until EOF.
     pub async fn discard(mut self) {
         let mut scratch = [0; 512];
         while matches!(self.stream.read(&mut scratch).await, Ok(read) if read > 0) {}
     }
 }
 
-/// Encodes a message as a frame: its length in four bytes, then the message.
+/// Encodes a message with a four-byte length prefix.
 ///
 /// # Errors
-/// [`CodecError`] if it is too long.
+/// Returns [`CodecError`] if the message is too large.
 pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = vec![0; 4];
     codec::encode_into(message, &mut frame)?;
@@ -186,10 +180,11 @@ pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
     Ok(frame)
 }
 
-/// Writes and flushes all bytes within `limit`. After an error the stream is unusable, because it may have stopped within a frame.
+/// Writes and flushes `bytes` within `timeout`. The stream is unusable after an error, because a partial frame may have
+/// been written.
 ///
 /// # Errors
-/// The socket's error, or `TimedOut`.
+/// Returns `TimedOut` or the socket error.
 pub async fn write_within<W: AsyncWrite + Unpin>(stream: &mut W, bytes: &[u8], limit: Duration) -> io::Result<()> {
     let write = async {
         stream.write_all(bytes).await?;

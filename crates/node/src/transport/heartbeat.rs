@@ -1,7 +1,7 @@
-//! The heartbeat connection to one peer: always open, one way, the latest heartbeat only.
+//! The persistent, one-way heartbeat connection to a peer. Only the latest heartbeat is sent.
 //!
-//! The connection has a task of its own, so that neither pictures nor the actor delay heartbeats. With 24 busy threads on two cores the
-//! longest gap seen was 51 ms, so 150 ms of silence mean more than load.
+//! The connection runs in its own task so that neither image traffic nor the actor can delay heartbeats. With 24 busy
+//! threads on two cores, the longest measured gap was 51 ms, so a gap of 150 ms cannot be explained by load alone.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(crate) async fn run(mut link: Link, gate: Gate, mut latest: watch::Receiver<
     }
 }
 
-/// Sends heartbeats until the connection or the sender is gone. If a newer heartbeat is there, the older one is skipped.
+/// Sends heartbeats until the connection closes or the sender is dropped. Superseded heartbeats are skipped.
 async fn stream(
     connection: Connection,
     gate: &Gate,
@@ -50,7 +50,7 @@ async fn stream(
                 outlet.take_once(frame)
             }
             delayed = outlet.due() => Some(delayed).filter(|_| !gate.is_shut()),
-            // The peer never sends anything on this connection. Any input, or the end of the stream, ends it.
+            // The peer never writes to this connection, so close it on any input or EOF.
             _ = reader.message::<NodeFrame>(LIMIT_BYTES) => return,
         };
         if let Some(frame) = frame

@@ -1,16 +1,16 @@
-//! Finds the addresses at which other machines of a home network reach this one.
+//! Detects this machine's LAN addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use sysinfo::Networks;
 
-/// The system's table of routes for IPv4.
+/// The kernel's IPv4 routing table.
 const ROUTES: &str = "/proc/net/route";
 
-/// Returns the private IPv4 addresses of this machine in its home network. Empty if it is in none.
+/// Returns this machine's private IPv4 addresses on the LAN. Empty if it is not on one.
 pub fn addresses() -> Vec<IpAddr> {
-    // Where the system has no such table, all interfaces count.
+    // Without a routing table, all interfaces are considered.
     let routes = std::fs::read_to_string(ROUTES).unwrap_or_default();
     let networks = Networks::new_with_refreshed_list();
     let interfaces = networks.iter().map(|(name, network)| {
@@ -20,8 +20,8 @@ pub fn addresses() -> Vec<IpAddr> {
     at_home(&interfaces.collect(), &routes)
 }
 
-/// Chooses the interfaces on the way to the internet: the router of a home is in the home's network. Those of containers, virtual machines
-/// and tunnels are not. Without any way to the internet, all interfaces count.
+/// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
+/// container, VM and tunnel interfaces. If there is no default route, all interfaces are considered.
 fn at_home(interfaces: &BTreeMap<String, Vec<IpAddr>>, routes: &str) -> Vec<IpAddr> {
     let to_internet = routes.lines().filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();

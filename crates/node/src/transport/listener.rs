@@ -1,5 +1,5 @@
-//! The inbound side of the node protocol. A caller must prove within a deadline which node it is. If it does not, the connection is closed,
-//! with one line in the log.
+//! The server side of the node protocol. A peer must authenticate before a deadline, or its connection is closed with a
+//! single log line.
 
 #[cfg(test)]
 mod tests;
@@ -38,62 +38,62 @@ use crate::transport::rate_limited_log::Warnings;
 use crate::transport::tls::{Accepted, NodeTls, PeerStream};
 use crate::transport::{Gate, OwnStatus};
 
-/// Requests of one connection that may be worked on at the same time; further ones wait in the socket.
+/// Maximum number of requests handled concurrently per connection. Further requests stay in the socket buffer.
 const REQUESTS_LIMIT: usize = 16;
 
-/// How long an answer may take to be written before the connection is given up.
+/// The connection is closed if writing a response takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause after the system refused a connection, for example because it has no file descriptor left.
+/// Delay after a failed `accept`, e.g. when file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Receives what the peers send. No method may block.
+/// Handles messages from peers. Methods must not block.
 pub trait Inbound: Send + Sync + 'static {
     fn heartbeat(&self, heartbeat: Heartbeat);
 
-    /// The newest heartbeat connection of `member` has ended.
+    /// Called when the current heartbeat connection from `member` closes.
     fn closed(&self, member: MemberId);
 
     fn election(&self, from: MemberId, message: ElectionMessage);
 
-    /// Answers a recovering node that asks what it has missed.
+    /// Handles a state sync request from a recovering node.
     fn state_sync(&self, request: StateSync) -> impl Future<Output = StateSyncResponse> + Send;
 
-    /// Carries out a change of the members, which another node has forwarded to this one as the leader. Request and answer are JSON.
+    /// Handles a membership change forwarded to this node as the leader. The request and response are JSON.
     fn change(&self, request: Vec<u8>) -> impl Future<Output = Vec<u8>> + Send;
 
-    /// Answers a request for the Raft adapter. `from` is the member whose connection it came on.
+    /// Handles a Raft request. `from` is the authenticated sender.
     fn raft(&self, from: MemberId, request: Vec<u8>) -> impl Future<Output = Vec<u8>> + Send;
 
-    /// Answers a question about a file that the cluster keeps.
+    /// Handles a blob request.
     fn kept(&self, from: MemberId, request: KeptRequest) -> impl Future<Output = KeptResponse> + Send;
 }
 
 #[derive(Clone, Debug)]
 pub struct ListenerSettings {
     pub me: MemberId,
-    /// The addresses of this node, which it tells its callers.
+    /// This node's addresses, advertised in the handshake.
     pub place: Place,
-    /// All configured nodes, this one included. They are let in until there is a membership. Empty for a node that is to join a cluster and
-    /// knows nobody: it lets in any node of that cluster.
+    /// All configured nodes, including this one. They are admitted until the first membership exists. Empty on a
+    /// joining node that has no configured peers, which admits any node of the cluster.
     pub nodes: Vec<NodeId>,
     pub membership: watch::Receiver<Membership>,
-    /// What other nodes say about this node. If it has an older copy of its data, it lets nobody in.
+    /// This node's status as reported by its peers. A node with stale data rejects all connections.
     pub own_status: watch::Receiver<OwnStatus>,
-    /// Where this node's log ends, and how much of the log the callers had confirmed.
+    /// Source of this node's log position and the positions that peers have acknowledged.
     pub logs: Arc<dyn Logs>,
-    /// Connections at the same time (256); further ones wait in the system's queue.
+    /// Maximum number of concurrent connections (default: 256). Further connections wait in the accept backlog.
     pub connections: usize,
-    /// How long a caller may take to say who it is, TLS included (1 s).
+    /// Handshake timeout, including TLS (default: 1 s).
     pub greeting_timeout: Duration,
-    /// This node's certificate and key, and the authority that it trusts.
+    /// This node's certificate, private key and trusted CA.
     pub tls: NodeTls,
 }
 
 type Reader = FrameReader<ReadHalf<PeerStream>>;
 type Writer = WriteHalf<PeerStream>;
 
-/// Why a connection was closed.
+/// The reason an inbound connection was closed.
 #[derive(Debug, Error)]
 enum Closed {
     #[error(transparent)]
@@ -119,15 +119,16 @@ struct Listener<I> {
     gate: Gate,
     faults: Faults,
     inbound: Arc<I>,
-    /// Each peer has one connection for each purpose, and a newer one ends the older. A peer notices a lost connection before this node
-    /// does, so the newer one is in use. And one caller must not take up all connections.
+    /// One slot per peer and purpose, so that a single peer cannot use up all connections. A new connection evicts the
+    /// old one: the peer detects a lost connection first, so the newer one is the one in use.
     seats: Mutex<BTreeMap<(MemberId, Purpose), Seat>>,
-    /// Warnings about callers that have proven which node they are. Strangers have their own, so that they cannot crowd these out.
+    /// Warnings about authenticated peers. Unauthenticated ones are rate-limited separately so that they cannot crowd
+    /// these out.
     warnings: Warnings,
     strangers: Warnings,
 }
 
-/// Stands for the latest connection of a peer and purpose. Dropping the seat ends that connection.
+/// The current connection for a peer and purpose. Dropping the slot closes the connection.
 struct Seat {
     number: u64,
     _held: oneshot::Sender<()>,
@@ -151,7 +152,7 @@ pub async fn serve<I: Inbound>(
         warnings: Warnings::default(),
         strangers: Warnings::default(),
     });
-    // The tasks end with this set, that is, when the returned future is dropped.
+    // Dropping the future drops this set, which aborts the tasks.
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0.. {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
@@ -179,7 +180,7 @@ impl<I: Inbound> Listener<I> {
             return;
         }
         if self.gate.is_shut() {
-            // A node that simulates a failure accepts the connection and never answers, not even later.
+            // During a simulated failure, accept the connection but never respond, even after recovery.
             return FrameReader::new(stream).discard().await;
         }
         let began = time::now();
@@ -192,7 +193,7 @@ impl<I: Inbound> Listener<I> {
             Ok(Some(hello)) => hello,
             Ok(None) => return,
             Err(_) if self.gate.is_shut() => return reader.discard().await,
-            // Over a cut link the caller finds silence, not even the end of its connection.
+            // Over a cut link, the peer must not see anything, not even the connection closing.
             Err(Closed::Cut(_)) => return reader.discard().await,
             Err(why) => {
                 self.warnings.closed(me, from, why.to_string(), "a connection", &why);
@@ -217,14 +218,15 @@ impl<I: Inbound> Listener<I> {
             }
         }
         let is_latest = self.leave(key, number);
-        // Over a link that is really cut, this node would not notice the end of a connection either.
+        // In a real partition, this node would not see the connection close either.
         let is_deaf = self.gate.is_shut() || self.faults.is_cut(hello.member.node);
         if hello.purpose == Purpose::Heartbeat && is_latest && !is_deaf {
             self.inbound.closed(hello.member);
         }
     }
 
-    /// Gives the seat back. Returns false if a later connection has it: then the end of this one says nothing about the peer.
+    /// Releases the slot. Returns `false` if a newer connection holds it, in which case this disconnect does not
+    /// indicate a peer failure.
     fn leave(&self, key: (MemberId, Purpose), number: u64) -> bool {
         let mut seats = self.seats();
         let is_latest = seats.get(&key).is_some_and(|seat| seat.number == number);
@@ -238,7 +240,8 @@ impl<I: Inbound> Listener<I> {
         self.seats.lock()
     }
 
-    /// Makes the TLS handshake. Returns `None` if the caller leaves without a word, as a probe does, or is refused. A refusal is logged.
+    /// Performs the TLS handshake. Returns `None` if the peer is rejected, which is logged, or disconnects without
+    /// sending data, as probes do.
     async fn authenticate(&self, stream: TcpStream, from: SocketAddr) -> Option<Accepted> {
         let (limit, me) = (self.settings.greeting_timeout, self.settings.me.node);
         match tokio::time::timeout(limit, self.settings.tls.accept(stream)).await {
@@ -252,8 +255,9 @@ impl<I: Inbound> Listener<I> {
         None
     }
 
-    /// Reads preamble and hello, and answers with preamble and welcome. Returns `None` if the caller leaves without a word, or speaks an
-    /// older level than the cluster's. Such a caller is told the cluster's level, and calls again if it knows that one.
+    /// Reads the preamble and hello, and responds with a preamble and welcome. Returns `None` if the peer disconnects
+    /// without sending data or uses an older cluster version. In the latter case it is sent the current version and
+    /// redials if it supports it.
     async fn greet(
         &self,
         certified: NodeId,
@@ -304,26 +308,26 @@ impl<I: Inbound> Listener<I> {
         Here { me: *me, nodes, membership: &membership.borrow(), confirmed, old_copy }.refusal(hello, certified)
     }
 
-    /// Resolves when the caller is no longer let in, because it was removed or because this node has an older copy of its data. A removed
-    /// caller learns of its removal from the refusal of its next attempt.
+    /// Resolves when the peer must be disconnected, either because it was removed or because this node's data is stale.
+    /// A removed peer is notified when its next handshake is rejected.
     async fn shut_out(&self, hello: &Hello) {
         let (mut membership, mut own_status) = (self.settings.membership.clone(), self.settings.own_status.clone());
         let removed = membership.wait_for(|membership| is_shut_out(membership, hello));
         let old_copy = own_status.wait_for(|status| status.old_copy().is_some());
-        // A channel whose sender is gone shuts nobody out: at a node with an older copy of its data, Raft ends.
+        // A closed channel must not evict the peer by itself, because Raft stops on a node with stale data.
         let is_out = tokio::select! { Ok(_) = removed => true, Ok(_) = old_copy => true, else => false };
         if !is_out {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Handles frames until the peer ends the connection.
+    /// Handles frames until the peer closes the connection.
     async fn frames(&self, hello: &Hello, mut reader: Reader, mut writer: Writer) -> Result<(), Closed> {
         let peer = hello.member.node;
         let mut outlet = Outlet::new(self.faults.clone(), peer);
         let mut answers = FuturesUnordered::new();
-        // Set when a simulated fault has swallowed a request or its answer. When the fault is over, this node ends the connection, so that
-        // the peer asks again.
+        // Set when fault injection drops a request or response. The connection is closed once the fault is healed, so
+        // that the peer retries.
         let mut has_lost = false;
         loop {
             let frame = tokio::select! {
@@ -351,7 +355,7 @@ impl<I: Inbound> Listener<I> {
         }
     }
 
-    /// Handles a one-way message. Returns a request, which needs an answer.
+    /// Passes a one-way message to the handler, or returns the request if the frame needs a response.
     fn take(&self, hello: &Hello, frame: NodeFrame) -> Result<Option<Request>, Closed> {
         let purpose = hello.purpose;
         match (purpose, frame) {
@@ -403,7 +407,7 @@ enum Request {
     Kept { id: u64, request: KeptRequest },
 }
 
-/// Whether the peer waits for an answer to this frame.
+/// Returns whether the frame expects a response.
 fn is_request(frame: &NodeFrame) -> bool {
     matches!(
         frame,

@@ -1,5 +1,5 @@
-//! Tells greetings about Raft's logs. Each side says where its own log ends, and a leader compares that with what the peer had
-//! confirmed.
+//! Raft log positions for the handshake. Each side reports its last log position, and a leader compares it with what
+//! that peer previously acknowledged.
 
 use std::fmt::Debug;
 
@@ -8,21 +8,21 @@ use image_cloud_base::id::{LogPosition, Term};
 use image_cloud_base::protocol::cluster_version::Level;
 use image_cloud_core::membership::connection_policy::Confirmed;
 
-/// The logs as this node's Raft knows them. [`confirmed`](Logs::confirmed) and [`end`](Logs::end) wait until Raft is open, so no node is
-/// greeted before that.
+/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](Logs::confirmed) and
+/// [`end`](Logs::end) wait until Raft has started, so no handshake completes before then.
 pub trait Logs: Debug + Send + Sync + 'static {
-    /// What the members have confirmed to this node; empty unless this node leads.
+    /// Returns the log positions that members have acknowledged. Empty unless this node is the leader.
     fn confirmed(&self) -> BoxFuture<'_, Confirmed>;
 
-    /// The latest term that this node knows, and where its log ends. Both must be read at this very moment: in an older value, a leader
-    /// would miss entries that this node has just confirmed to it.
+    /// Returns the current term and last log position. The values must be fresh: a stale position would look to the
+    /// leader as if just-acknowledged entries had been lost.
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)>;
 
-    /// The cluster's level, as far as this node knows.
+    /// Returns the cluster version as known to this node.
     fn level(&self) -> Level;
 }
 
-/// A node with an empty log, which does not lead.
+/// Test stub for a follower with an empty log.
 #[cfg(test)]
 #[derive(Debug)]
 pub(crate) struct NoLogs;

@@ -1,5 +1,6 @@
-//! The node protocol: outbound connections here, inbound ones in `listener.rs`. A node keeps one TLS connection to each peer for each
-//! [`Purpose`]. Those that an election or a new leader needs are opened in advance, the others with their first message.
+//! The node protocol transport. This module manages outbound connections, and `listener.rs` handles inbound ones. A
+//! node has one TLS connection per peer and [`Purpose`]. Connections needed by elections or by a new leader are opened
+//! eagerly, and the rest on first use.
 
 pub mod dial;
 pub mod dns;
@@ -55,32 +56,33 @@ use self::log_position::Logs;
 use self::peer_registry::Acquaintances;
 use self::rpc::{Outgoing, QUEUE_LIMIT};
 
-/// How often a silent node (see [`Links::set_silent`]) still sends a heartbeat. If two nodes fell silent because neither heard the other,
-/// one of them must speak first. Within a second the other nodes have elected a leader.
+/// Heartbeat interval while the node is muted (see [`Links::set_silent`]). Heartbeats must not stop entirely, or two
+/// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
+/// elect a leader.
 const SILENT_HEARTBEAT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a one-way message may take to be written.
+/// Write timeout for a one-way message.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long opening a connection may take: three round trips, for TCP, TLS and greeting.
+/// Connect timeout. It covers three round trips: TCP, TLS and the protocol handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The settings of [`Links`].
+/// Configuration for [`Links`].
 #[derive(Clone, Debug)]
 pub struct LinkSettings {
     pub me: MemberId,
-    /// The configured node-protocol address of every other node. It is used until there is a membership, and later when a member no longer
-    /// answers at its known address.
+    /// The configured node protocol address of every other node. Used until the first membership exists, and then as a
+    /// fallback when a member is unreachable at its registered address.
     pub peers: BTreeMap<NodeId, Address>,
-    /// How long opening a connection, TLS and greeting included, may take (1.5 s).
+    /// Connect timeout, including the TLS and protocol handshakes (default: 1.5 s).
     pub connect_timeout: Duration,
-    /// This node's certificate and key, and the authority that it trusts.
+    /// This node's certificate, private key and trusted CA.
     pub tls: NodeTls,
-    /// Where this node's log ends, and how much of the log the other members had confirmed.
+    /// Source of this node's log position and the positions that other members have acknowledged.
     pub logs: Arc<dyn Logs>,
 }
 
-/// All outbound connections of a node. Clones share them; they close when the last clone is dropped.
+/// A node's outbound connections. Clones share them, and they close when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Links {
     shared: Arc<Shared>,
@@ -93,29 +95,30 @@ struct Shared {
     caller: Caller,
     configured: BTreeMap<NodeId, Address>,
     heartbeat: watch::Sender<Option<Heartbeat>>,
-    /// Set while this node is silent: when it fell silent, or when it last sent a heartbeat since then.
+    /// While muted, the time of muting or of the last heartbeat, whichever is later.
     silent_since: Mutex<Option<Moment>>,
     peers: RwLock<Peers>,
     next_id: AtomicU64,
 }
 
-/// The connections, by member. While a node is being replaced, both of its incarnations have connections.
+/// Connections by member. While a node is being replaced, both of its incarnations are present.
 #[derive(Debug, Default)]
 struct Peers {
-    /// The key has no incarnation while there is no membership.
+    /// Keys have no incarnation until the first membership exists.
     connected: BTreeMap<Key, PeerConnections>,
-    /// Which incarnation gets the messages that name only a node.
+    /// The incarnation that receives messages addressed only by node ID.
     named: BTreeMap<NodeId, Key>,
 }
 
 type Key = (NodeId, Option<Incarnation>);
 
-/// The connections to one peer. Dropping this value ends them.
+/// The connections to one peer, which close on drop.
 #[derive(Debug)]
 struct PeerConnections {
     peer: Peer,
     queues: BTreeMap<Purpose, mpsc::Sender<Outgoing>>,
-    /// The heartbeat task listens to a channel that all peers share, so it must be aborted. The other tasks end with their queue.
+    /// The heartbeat task must be aborted, because its channel is shared by all peers. The other tasks exit when their
+    /// queue closes.
     beat: tokio::task::AbortHandle,
 }
 
@@ -169,8 +172,8 @@ impl Links {
         Links { shared: Arc::new(shared) }
     }
 
-    /// Adopts a membership: from now on its members and their addresses count, not the configured ones. A member whose address has not
-    /// changed keeps its connections. Spawns tasks on the current tokio runtime.
+    /// Applies a membership, whose members and addresses take precedence over the configured ones. Members with an
+    /// unchanged address keep their connections. Spawns tasks on the current tokio runtime.
     pub fn follow(&self, membership: &Membership) {
         if membership.is_empty() {
             return;
@@ -185,7 +188,8 @@ impl Links {
             let connected = match before.remove(&key).filter(is_unmoved) {
                 Some(connected) => connected,
                 None => {
-                    // Connections from before the first membership name no incarnation. Keep them if they lead to this very member.
+                    // Connections opened before the first membership have no incarnation. Reuse them if they lead to
+                    // this member.
                     let is_same_member =
                         shared.caller.acquaintances.met(member.node).is_none_or(|(met, _)| met == *member);
                     let unnamed =
@@ -201,11 +205,10 @@ impl Links {
         shared.faults.know(membership.nodes().into_iter().filter(|node| *node != me.node));
     }
 
-    /// Asks the node at `address` to introduce itself, and tells it nothing but who asks. Fails if another node than `to` answers, or if
-    /// the program there does not know `level`.
+    /// Performs only a handshake with the node at `address` and returns its identity.
     ///
     /// # Errors
-    /// [`DialError`].
+    /// Fails if the node is unreachable, is not `to`, or does not support `version`.
     pub async fn introduce(
         &self,
         to: NodeId,
@@ -218,34 +221,34 @@ impl Links {
         Ok(connection.introduction)
     }
 
-    /// The incarnation that last answered as `node`, and the addresses that it gave.
+    /// Returns the incarnation and addresses from the last successful handshake with `node`.
     pub fn met(&self, node: NodeId) -> Option<(MemberId, Place)> {
         self.shared.caller.acquaintances.met(node)
     }
 
-    /// Why the last attempt to reach `node` failed; `None` if it succeeded.
+    /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
     pub fn problem(&self, node: NodeId) -> Option<String> {
         self.shared.caller.acquaintances.problem(node)
     }
 
-    /// The members whose data is lost: another incarnation of the node answers in their place, or the same one with an older copy of its
-    /// data.
+    /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
+    /// running on stale data.
     pub fn lost(&self) -> watch::Receiver<BTreeSet<MemberId>> {
         self.shared.caller.acquaintances.lost()
     }
 
-    /// What other nodes say about this node's membership. Changes when one of them says that this node is no member, or that it has an
-    /// older copy of its data.
+    /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
+    /// stale data.
     pub fn own_status(&self) -> watch::Receiver<OwnStatus> {
         self.shared.caller.acquaintances.own_status()
     }
 
-    /// Records what an earlier run of this node has learned: its data is an older copy.
+    /// Marks this node's data as stale, as detected by a previous run.
     pub fn has_old_copy(&self, old_copy: OldCopy) {
         self.shared.caller.acquaintances.told(OwnStatus::OldCopy(old_copy));
     }
 
-    /// Sends a heartbeat to every peer, but only about one a second while this node is silent. A slow peer gets only the latest heartbeat.
+    /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.
     pub fn heartbeat(&self, heartbeat: Heartbeat) {
         if let Some(since) = &mut *self.silent_since() {
             let now = time::now();
@@ -257,8 +260,8 @@ impl Links {
         self.shared.heartbeat.send_replace(Some(heartbeat));
     }
 
-    /// Switches between silence, with about one heartbeat a second, and normal heartbeats. A leader that hears no majority falls silent, so
-    /// that the others can elect a new one. Other messages are not affected.
+    /// Mutes or unmutes heartbeats. A muted node sends about one per second. A leader without a quorum mutes itself so
+    /// that the other nodes can elect a new one. Other messages are unaffected.
     pub fn set_silent(&self, is_silent: bool) {
         *self.silent_since() = is_silent.then(time::now);
     }
@@ -267,10 +270,11 @@ impl Links {
         self.shared.silent_since.lock()
     }
 
-    /// Sends an election message. Does not wait, and does not learn whether the message arrives.
+    /// Queues an election message without waiting for delivery.
     ///
     /// # Errors
-    /// [`CallError::Busy`], [`CallError::UnknownNode`], [`CallError::TooLong`].
+    /// Returns [`CallError::Busy`], [`CallError::UnknownNode`] or [`CallError::TooLong`] if the message cannot be
+    /// queued.
     pub fn election(&self, to: NodeId, message: ElectionMessage) -> Result<(), CallError> {
         if self.shared.gate.is_shut() {
             return Ok(());
@@ -279,10 +283,7 @@ impl Links {
         self.queue(To::Node(to), Purpose::Control, Outgoing { frame, waiter: None, limit: SEND_TIMEOUT })
     }
 
-    /// Asks a peer what this node missed.
-    ///
-    /// # Errors
-    /// [`CallError`].
+    /// Requests the state that this node missed from a peer.
     pub async fn state_sync(
         &self,
         to: NodeId,
@@ -295,10 +296,7 @@ impl Links {
         }
     }
 
-    /// Forwards a change of the members to the leader. Request and answer are JSON.
-    ///
-    /// # Errors
-    /// [`CallError`].
+    /// Forwards a membership change to the leader. The request and response are JSON.
     pub async fn change(&self, to: NodeId, request: Vec<u8>, limit: Duration) -> Result<Vec<u8>, CallError> {
         let frame = |id| NodeFrame::Change { id, request: Opaque(request) };
         match self.call(To::Node(to), Purpose::Control, frame, limit).await? {
@@ -307,10 +305,7 @@ impl Links {
         }
     }
 
-    /// Sends a request of the Raft adapter, and returns the peer's answer.
-    ///
-    /// # Errors
-    /// [`CallError`].
+    /// Sends an encoded Raft request and returns the response.
     pub async fn raft(
         &self,
         to: MemberId,
@@ -325,10 +320,7 @@ impl Links {
         }
     }
 
-    /// Asks a peer about a file that the cluster keeps.
-    ///
-    /// # Errors
-    /// [`CallError`].
+    /// Sends a blob request to a peer.
     pub async fn kept(&self, to: MemberId, request: KeptRequest, limit: Duration) -> Result<KeptResponse, CallError> {
         let purpose = if matches!(request, KeptRequest::Take(_)) { Purpose::Kept } else { Purpose::Pieces };
         let frame = |id| NodeFrame::Kept { id, request };
@@ -338,7 +330,8 @@ impl Links {
         }
     }
 
-    /// The addresses that `member` gives for itself, if this node last reached it at exactly that node-protocol address.
+    /// Returns the addresses that `member` advertises, provided it was last reached at the advertised node protocol
+    /// address.
     pub fn found(&self, member: MemberId) -> Option<Place> {
         let (met, place) = self.shared.caller.acquaintances.met(member.node)?;
         let peers = self.shared.peers();
@@ -346,7 +339,7 @@ impl Links {
         (met == member && *connected.peer.places.last() == place.peer).then_some(place)
     }
 
-    /// Checks whether anything listens at a peer's port, without sending anything. Over a cut link the outcome is always silence.
+    /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
     pub async fn probe(&self, to: NodeId, limit: Duration) -> ProbeOutcome {
         let address = {
             let peers = self.shared.peers();
@@ -383,8 +376,8 @@ impl Links {
         let attempt = async {
             let result = self.attempt(to, purpose, frame, limit).await;
             if self.shared.gate.is_shut() || self.shared.faults.is_cut(to.node()) {
-                // Wait as if the peer were silent. A quick error would reveal what is at the other end of a cut link, and a node that
-                // simulates a failure must not learn it either. An answer that came before the cut counts as lost, too.
+                // Behave as if the peer were unresponsive. A fast error would leak information across a cut link or to
+                // a node that is simulating a failure. A response that arrived before the cut is discarded too.
                 self.shared.faults.healed(&self.shared.gate, to.node()).await;
                 return Err(CallError::Unreachable("the link was cut".to_owned()));
             }
@@ -418,12 +411,12 @@ impl Links {
     }
 }
 
-/// The addressee of a message.
+/// The destination of a message.
 #[derive(Clone, Copy, Debug)]
 enum To {
-    /// The incarnation that stands for this node at the moment.
+    /// The node's current incarnation.
     Node(NodeId),
-    /// This incarnation of a node and no other.
+    /// A specific incarnation.
     Member(MemberId),
 }
 
@@ -437,7 +430,7 @@ impl To {
 }
 
 impl Peers {
-    /// The key of the connections for a message. Before there is a membership, that key has no incarnation.
+    /// Returns the connection key for a destination. It has no incarnation until the first membership exists.
     fn key(&self, to: To) -> Key {
         match to {
             To::Node(node) => self.named.get(&node).copied().unwrap_or((node, None)),

@@ -1,5 +1,5 @@
-//! What this node has learned from greetings: which incarnation answers for each node, whose data is lost, and whether others say that this
-//! node is no member or has an older copy of its data.
+//! Peer state learned from handshakes: each node's current incarnation, which members have lost their data, and whether
+//! peers consider this node a non-member or its data stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,17 +13,18 @@ use tokio::sync::watch;
 
 use crate::transport::dial::{Connection, DialError};
 
-/// What other nodes say about this node's membership. The variants are ordered: a later one overrides an earlier one.
+/// This node's membership status as reported by its peers. Variants are ordered by severity, and later ones override
+/// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnStatus {
-    /// No node has disputed that this one is a member.
+    /// No peer has disputed this node's membership.
     #[default]
     Undisputed,
-    /// A member does not know this incarnation of the node. It may not have heard of it yet.
+    /// A member does not recognize this incarnation, possibly because that member is lagging.
     Unknown,
-    /// This node's data is an older copy: it lacks entries that this node had confirmed.
+    /// This node's data is stale: it lacks entries that the node previously acknowledged.
     OldCopy(OldCopy),
-    /// This incarnation of the node was removed: it will not be a member again.
+    /// This incarnation was removed and can never rejoin.
     Removed,
 }
 
@@ -33,12 +34,12 @@ impl OwnStatus {
     }
 }
 
-/// Shared by all links of a node.
+/// Handshake results, shared by all of a node's connectors.
 #[derive(Clone, Debug)]
 pub(crate) struct Acquaintances {
     me: MemberId,
     met: Arc<Mutex<BTreeMap<NodeId, (MemberId, Place)>>>,
-    /// Why the last attempt to reach a node failed.
+    /// The error from the last failed connection attempt to each node.
     problems: Arc<Mutex<BTreeMap<NodeId, String>>>,
     lost: watch::Sender<BTreeSet<MemberId>>,
     own_status: watch::Sender<OwnStatus>,
@@ -55,7 +56,6 @@ impl Acquaintances {
         }
     }
 
-    /// Records the result of a greeting.
     pub fn note(&self, node: NodeId, result: &Result<Connection, DialError>) {
         match result {
             Ok(connection) => {
@@ -79,7 +79,7 @@ impl Acquaintances {
         }
     }
 
-    /// Records what another node says about this one, unless something worse is known already.
+    /// Records a status reported by a peer, unless a more severe one is already recorded.
     pub fn told(&self, status: OwnStatus) {
         self.own_status.send_if_modified(|known| {
             let is_news = status > *known;
@@ -88,12 +88,12 @@ impl Acquaintances {
         });
     }
 
-    /// The incarnation that last answered as `node`, and the addresses that it gave.
+    /// Returns the incarnation and addresses from the last successful handshake with `node`.
     pub fn met(&self, node: NodeId) -> Option<(MemberId, Place)> {
         self.met.lock().get(&node).cloned()
     }
 
-    /// Records whether the heartbeat connection to `node` could be opened.
+    /// Records the result of opening the heartbeat connection to `node`.
     pub fn note_problem(&self, node: NodeId, result: &Result<Connection, DialError>) {
         let mut problems = self.problems.lock();
         match result {
@@ -102,19 +102,19 @@ impl Acquaintances {
         };
     }
 
-    /// Why the last attempt to reach `node` failed; `None` if it succeeded.
+    /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
     pub fn problem(&self, node: NodeId) -> Option<String> {
         self.problems.lock().get(&node).cloned()
     }
 
-    /// The members whose data is lost: another incarnation of the node answers in their place, or the same one with an older copy of its
-    /// data.
+    /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
+    /// running on stale data.
     pub fn lost(&self) -> watch::Receiver<BTreeSet<MemberId>> {
         self.lost.subscribe()
     }
 
-    /// What other nodes say about this node's membership. Changes when one of them says that this node is no member, or that it has an
-    /// older copy of its data.
+    /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
+    /// stale data.
     pub fn own_status(&self) -> watch::Receiver<OwnStatus> {
         self.own_status.subscribe()
     }

@@ -1,5 +1,5 @@
-//! Warnings about callers, limited in number. A refused peer calls again on each of its connections, several times a second, and a stranger
-//! may go on for ever. Neither may fill the log.
+//! Rate-limited warnings about inbound connections. A rejected peer retries each of its connections several times per
+//! second, and an unauthenticated client may retry indefinitely. Neither should flood the log.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,13 +10,13 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::{self, Moment};
 use parking_lot::Mutex;
 
-/// How long a repeated warning is held back. The next one says how often it has happened in the meantime.
+/// How long repeats of a warning are suppressed. The next warning reports the suppressed count.
 const REPEAT_PAUSE: Duration = Duration::from_secs(10);
 
-/// How many different warnings, by address and kind, are logged within `REPEAT_PAUSE`. Further ones are dropped.
+/// Maximum number of distinct warnings, by address and kind, per `REPEAT_PAUSE`. Further warnings are dropped.
 const KINDS_LIMIT: usize = 64;
 
-/// When each warning was last logged, and how often it has been held back since.
+/// Tracks when each warning was last logged and how many repeats have been suppressed since.
 #[derive(Default)]
 pub(super) struct Warnings(Mutex<BTreeMap<(IpAddr, String), LoggedWarning>>);
 
@@ -26,8 +26,7 @@ struct LoggedWarning {
 }
 
 impl Warnings {
-    /// Warns that `node` has closed a connection from the address `from`, and why. Warnings with the same address and `kind` count as
-    /// repeated.
+    /// Logs that `node` closed an inbound connection. Warnings are deduplicated by remote IP address and `kind`.
     pub fn closed(&self, node: NodeId, from: SocketAddr, kind: String, connection: &str, why: &dyn Display) {
         match self.is_due(time::now(), from.ip(), kind) {
             Some(0) => log::warn!("node {node}: closed {connection} from {from}: {why}"),
@@ -38,7 +37,7 @@ impl Warnings {
         }
     }
 
-    /// Returns `None` to hold the warning back; to log it, how often it was held back before.
+    /// Returns the number of suppressed repeats if the warning should be logged, or `None` to suppress it.
     fn is_due(&self, now: Moment, from: IpAddr, kind: String) -> Option<u64> {
         let mut all = self.0.lock();
         let key = (from, kind);
@@ -65,7 +64,7 @@ impl Warnings {
 mod tests {
     use super::*;
 
-    /// Whatever callers do, and however often, the log stays bounded, and so does the memory for these warnings.
+    /// Log volume and memory use stay bounded regardless of peer behavior.
     #[test]
     fn a_repeated_warning_is_logged_once_and_then_counted() {
         let warnings = Warnings::default();

@@ -1,4 +1,4 @@
-//! A connection to one peer for requests and responses. It is opened in advance or by the first message, and then kept.
+//! A persistent request/response connection to one peer, opened either eagerly or on first use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,37 +14,37 @@ use crate::transport::failure_gate::Gate;
 use crate::transport::faults::Outlet;
 use crate::transport::framing::{WireError, write_within};
 
-/// Messages that may wait for one connection.
+/// Maximum number of messages queued per connection.
 pub(crate) const QUEUE_LIMIT: usize = 64;
 
-/// How long to wait before looking again whether a connection that is kept open can be reopened.
+/// Minimum interval between checks for whether an eagerly opened connection can be reopened.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long writing a frame that a simulated fault has delayed may take, plus the time that its size needs.
+/// Write timeout for a frame delayed by fault injection, on top of its transfer time.
 const DELAYED_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Why a message was not delivered, or a request not answered. The peer may have received it all the same, except after `UnknownNode`,
-/// `Busy` and `TooLong`.
+/// A message that was not delivered or a request that received no response. The peer may still have received it, except
+/// in the case of `UnknownNode`, `Busy` and `TooLong`.
 #[derive(Debug, Error)]
 pub enum CallError {
-    /// The node is no member or, before there is a membership, not in the configuration.
+    /// The node is not a member or, before the first membership, not in the configuration.
     #[error("there is no such node in the cluster")]
     UnknownNode,
     #[error("{QUEUE_LIMIT} messages wait for this connection already")]
     Busy,
-    /// There is no connection, or it ended before the answer.
+    /// There is no connection, or it closed before the response arrived.
     #[error("not connected: {0}")]
     Unreachable(String),
     #[error("no answer within {} ms", .0.as_millis())]
     Timeout(Duration),
-    /// The message does not fit a frame.
+    /// The message exceeds the frame size limit.
     #[error(transparent)]
     TooLong(#[from] CodecError),
     #[error("the answer is of another kind than the question")]
     WrongAnswer,
 }
 
-/// A frame for the peer; if it is a request, `waiter` has its id and the caller that waits for the answer.
+/// A frame queued for the peer. For a request, `waiter` holds its ID and response channel.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub frame: Vec<u8>,
@@ -59,11 +59,12 @@ pub(crate) async fn run(mut link: Link, gate: Gate, mut queue: mpsc::Receiver<Ou
     let mut connection: Option<Connection> = None;
     let mut waiters: BTreeMap<u64, Waiter> = BTreeMap::new();
     let mut outlet = link.outlet();
-    // Set when a simulated fault has swallowed a request or its answer. On a real link the system would repeat it until it arrives, or end
-    // the connection. Here the connection ends when the fault is over.
+    // Set when fault injection drops a request or response. Real TCP would retransmit it or close the connection, so
+    // close the connection once the fault is healed.
     let mut has_lost = false;
     loop {
-        // Open the connections for elections and for a new leader in advance: while there is no leader, there is no time for it.
+        // Connections used by elections and by a new leader are opened eagerly, to keep handshakes out of the failover
+        // path.
         let waits_for_peer = connection.is_none() && link.purpose.is_kept_open();
         if waits_for_peer && link.pause().is_zero() && !gate.is_shut() {
             connection = link.connect().await.ok();
@@ -96,7 +97,7 @@ pub(crate) async fn run(mut link: Link, gate: Gate, mut queue: mpsc::Receiver<Ou
     }
 }
 
-/// The next frame of the peer; waits for ever while there is no connection.
+/// Reads the next frame from the peer. Never resolves while disconnected.
 async fn next_answer(connection: &mut Option<Connection>) -> Result<Option<NodeFrame>, WireError> {
     match connection {
         Some(connection) => connection.reader.message(LIMIT_BYTES).await,
@@ -104,7 +105,7 @@ async fn next_answer(connection: &mut Option<Connection>) -> Result<Option<NodeF
     }
 }
 
-/// Sends one frame, unless a simulated fault delays or drops it. Returns the reason if the connection is lost.
+/// Sends a frame, unless fault injection delays or drops it. Returns the reason if the connection was lost.
 async fn send(
     link: &mut Link,
     gate: &Gate,
@@ -119,7 +120,7 @@ async fn send(
         return None;
     }
     if link.faults.cut_out(link.to) {
-        // The caller waits until its time limit, as for an answer that never comes.
+        // Let the caller time out, as it would if the response were lost.
         waiters.extend(outgoing.waiter);
         return None;
     }
@@ -142,19 +143,19 @@ async fn send(
     write(connection, &frame, outgoing.limit).await
 }
 
-/// Writes one frame. Returns the reason if the connection is lost.
+/// Writes a frame. Returns the reason if the connection was lost.
 async fn write(connection: &mut Connection, frame: &[u8], limit: Duration) -> Option<String> {
     write_within(&mut connection.writer, frame, limit).await.err().map(|error| error.to_string())
 }
 
 fn refuse(outgoing: Outgoing, why: &str) {
     if let Some((_, waiter)) = outgoing.waiter {
-        // Sending fails only if the caller has reached its time limit and no longer listens.
+        // The caller may have timed out and dropped the receiver.
         let _ = waiter.send(Err(why.to_owned()));
     }
 }
 
-/// Hands an answer to the caller that waits for it. Returns the reason if the connection is lost.
+/// Routes a response to the waiting caller. Returns the reason if the connection was lost.
 fn deliver(
     link: &Link,
     gate: &Gate,

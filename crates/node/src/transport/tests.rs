@@ -1,4 +1,4 @@
-//! Frames byte by byte, and callers whose peer is absent, silent, foreign or slow.
+//! Tests for framing, and for outbound connections to peers that are down, unresponsive, incompatible or slow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ async fn messages_survive_split_writes_and_cancelled_reads() {
     let mut reader = FrameReader::new(reader);
     for expected in &messages {
         let message = loop {
-            // Half of the reads are cancelled. That must not lose a byte.
+            // Cancel half of the reads. No data may be lost.
             tokio::select! {
                 biased;
                 message = reader.message::<String>(LIMIT_BYTES) => break message.unwrap().unwrap(),
@@ -101,7 +101,7 @@ async fn calls_to_an_absent_peer_fail_at_once() {
     assert!(matches!(unknown, Err(CallError::UnknownNode)), "{unknown:?}");
 }
 
-/// If two processes run as the same node, a peer ends the connection of one when the other connects.
+/// This happens when two processes run as the same node and evict each other's connections.
 #[tokio::test]
 async fn a_peer_that_ends_each_connection_at_once_is_not_hammered() {
     const KEPT_OPEN: usize = 5;
@@ -134,7 +134,7 @@ async fn a_peer_that_ends_each_connection_at_once_is_not_hammered() {
 
 #[tokio::test]
 async fn a_peer_that_never_answers_costs_the_time_limit_and_a_bounded_queue() {
-    // The socket listens, but nobody accepts: connections are established, and bytes go nowhere.
+    // The socket listens but never accepts, so connections are established but never read.
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = mute.local_addr().unwrap();
     assert_eq!(probe(&address.into(), DEADLINE).await, ProbeOutcome::Connected);
@@ -179,7 +179,7 @@ async fn an_answer_of_another_protocol_or_level_is_reported_as_such() {
             let Ok(Some(Accepted { mut stream, .. })) = other.accept(stream).await else { panic!("no handshake") };
             stream.write_all(opening).await.unwrap();
             stream.flush().await.unwrap();
-            // Closing with unread bytes would reset the connection before the answer is read.
+            // Closing with unread data would reset the connection before the response is read.
             let mut hello = [0; frame::PREAMBLE_BYTES];
             tokio::io::AsyncReadExt::read_exact(&mut stream, &mut hello).await.unwrap();
             tokio::spawn(FrameReader::new(stream).discard());

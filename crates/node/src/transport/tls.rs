@@ -1,4 +1,5 @@
-//! TLS between nodes, version 1.3 only. Both sides show a certificate that the cluster's authority has signed and that names their node.
+//! Mutual TLS 1.3 between nodes. Each side presents a certificate that is signed by the cluster CA and identifies its
+//! node.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,26 +26,26 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::EndEntityCert;
 
-/// The first byte of a TLS connection: a handshake record.
+/// The record type of a TLS handshake, which is the first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// An authenticated connection to or from another node.
 pub type PeerStream = TlsStream<TcpStream>;
 
-/// TLS for the inbound and outbound connections of one node. Clones share the TLS sessions, which make the next connection to a peer
-/// cheaper, and a new certificate.
+/// TLS configuration for a node's inbound and outbound connections. Clones share the session cache, which speeds up
+/// reconnects, and see certificate renewals.
 #[derive(Clone)]
 pub struct NodeTls {
     cluster: Arc<str>,
     parts: Arc<RwLock<Parts>>,
 }
 
-/// What follows from the credentials.
+/// The TLS state derived from the current credentials.
 #[derive(Clone)]
 struct Parts {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
-    /// Verifies a caller's certificate again when it resumes a session.
+    /// Used to re-verify the client certificate on session resumption.
     clients: Arc<dyn ClientCertVerifier>,
 }
 
@@ -54,23 +55,23 @@ impl fmt::Debug for NodeTls {
     }
 }
 
-/// A caller whose certificate is good.
+/// An inbound connection with a verified client certificate.
 pub struct Accepted {
     pub stream: PeerStream,
-    /// The node that its certificate names.
+    /// The node that the certificate identifies.
     pub node: NodeId,
 }
 
-/// A caller that is not let in.
+/// An inbound connection that failed the TLS handshake.
 pub struct Refused {
     pub why: HandshakeError,
-    /// The connection, if the caller still has to read from it why it is refused.
+    /// The socket, if the peer has yet to read the TLS alert.
     pub stream: Option<TcpStream>,
 }
 
 impl Refused {
-    /// Ends the connection in a way that lets the caller read why it is refused. Closing a socket with unread bytes would reset the
-    /// connection, and the reason would be lost.
+    /// Closes the connection after draining it, so that the peer can read the TLS alert. Closing a socket with unread
+    /// data would reset the connection and discard the alert.
     pub async fn leave(self, limit: Duration) {
         let Some(mut stream) = self.stream else { return };
         let last_words = async {
@@ -78,16 +79,16 @@ impl Refused {
                 FrameReader::new(stream).discard().await;
             }
         };
-        // Drop the connection if the caller has not closed its side by then.
+        // Drop the connection if the peer does not close its side in time.
         let _ = tokio::time::timeout(limit, last_words).await;
     }
 }
 
 impl NodeTls {
-    /// TLS with these credentials.
+    /// Builds the TLS configuration from a node's credentials.
     ///
     /// # Errors
-    /// Certificate and key do not belong together.
+    /// Fails if the private key does not match the certificate.
     pub fn new(credentials: &Credentials) -> Result<NodeTls, rustls::Error> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
@@ -115,10 +116,10 @@ impl NodeTls {
         Ok(NodeTls { cluster, parts: Arc::new(RwLock::new(Parts { connector, acceptor, clients })) })
     }
 
-    /// Uses other credentials of the same node for all connections from now on.
+    /// Replaces the node's credentials for all future connections.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// See [`new`](Self::new).
     pub fn renew(&self, credentials: &Credentials) -> Result<(), rustls::Error> {
         let renewed = NodeTls::new(credentials)?.parts();
         *self.parts.write() = renewed;
@@ -129,21 +130,15 @@ impl NodeTls {
         self.parts.read().clone()
     }
 
-    /// Makes the TLS handshake on a connection that this node opened. Fails if another node than `to` answers.
-    ///
-    /// # Errors
-    /// [`HandshakeError`].
+    /// Performs the TLS handshake on an outbound connection. Fails if the peer is not node `to`.
     pub async fn connect(&self, to: NodeId, stream: TcpStream) -> Result<PeerStream, HandshakeError> {
         let name =
             ServerName::try_from(node_name(to, &self.cluster)).map_err(|error| TlsFault::Other(error.to_string()))?;
         Ok(self.parts().connector.connect(name, stream).await?.into())
     }
 
-    /// Makes the TLS handshake on an inbound connection, and returns which node calls; `None` if the caller leaves without a word, as a
-    /// probe does.
-    ///
-    /// # Errors
-    /// [`Refused`].
+    /// Performs the TLS handshake on an inbound connection and identifies the peer. Returns `None` if the peer
+    /// disconnects without sending data, as probes do.
     pub async fn accept(&self, stream: TcpStream) -> Result<Option<Accepted>, Refused> {
         let refused = |why: HandshakeError| Refused { why, stream: None };
         let mut first = [0; 4];
@@ -159,7 +154,8 @@ impl NodeTls {
         match acceptor.accept(stream).into_fallible().await {
             Ok(stream) => {
                 let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                // When a caller resumes a session, it does not show its certificate again, which may have expired since: verify it here.
+                // A resumed session skips certificate verification, but the certificate may have expired since, so
+                // verify it here.
                 if let Some(certificate) = certificate
                     && stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed)
                 {
@@ -176,7 +172,7 @@ impl NodeTls {
         }
     }
 
-    /// The node that a certificate of this cluster names.
+    /// Extracts the node ID from a certificate of this cluster.
     fn named_node(&self, certificate: &CertificateDer<'_>) -> Option<NodeId> {
         let certificate = EndEntityCert::try_from(certificate).ok()?;
         let mut nodes = certificate.valid_dns_names().filter_map(node_of_name);
@@ -184,7 +180,7 @@ impl NodeTls {
     }
 }
 
-/// The library's verifier, with better errors: they say which cluster and node a refused certificate is for.
+/// Wraps a rustls verifier so that errors identify the cluster and node of a rejected certificate.
 #[derive(Debug)]
 struct ExplainingVerifier<V: ?Sized> {
     cluster: Arc<str>,
@@ -287,7 +283,7 @@ impl ServerCertVerifier for ExplainingVerifier<WebPkiServerVerifier> {
 
 #[cfg(test)]
 pub(crate) mod for_tests {
-    //! Certificates made in memory.
+    //! In-memory certificates for tests.
 
     use image_cloud_base::config::secrets::{Authority, Validity};
 
@@ -307,7 +303,7 @@ pub(crate) mod for_tests {
 
     pub(crate) fn tls_valid(authority: &Authority, node: u16, valid: Validity) -> NodeTls {
         let issued = authority.issue(NodeId(node), &[], valid).unwrap();
-        // Load the certificate as of a time when it was valid, so that tests can have expired ones.
+        // Load the certificate as of its validity period, so that tests can use expired ones.
         let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
         let credentials =
             Credentials::new(NodeId(node), authority.certificate_pem(), certificate, key, valid.from_s + 1);

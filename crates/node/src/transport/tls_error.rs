@@ -1,4 +1,4 @@
-//! Explains why TLS between two nodes fails.
+//! Diagnostics for TLS failures between nodes.
 
 use std::error::Error;
 use std::io;
@@ -7,7 +7,7 @@ use image_cloud_base::id::NodeId;
 use rustls::{AlertDescription, CertificateError, InvalidMessage, OtherError};
 use thiserror::Error;
 
-/// A fault of the node, or stranger, at the other side of a connection.
+/// A TLS failure attributed to the remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TlsFault {
     #[error(
@@ -73,7 +73,7 @@ fn certificate_fault(error: &CertificateError) -> TlsFault {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => TlsFault::Expired,
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => TlsFault::NotYetValid,
         CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsFault::Stranger,
-        // A `TlsFault` of our own verifiers, which the library has passed through.
+        // rustls passes through the `TlsFault` returned by our verifiers.
         CertificateError::Other(OtherError(other)) => {
             other.downcast_ref().cloned().unwrap_or_else(|| TlsFault::Other(other.to_string()))
         }
@@ -82,27 +82,27 @@ fn certificate_fault(error: &CertificateError) -> TlsFault {
 }
 
 impl TlsFault {
-    /// The fault behind an I/O error, if TLS has reported one.
+    /// Extracts the TLS fault from an I/O error, if rustls caused it.
     pub fn of(error: &io::Error) -> Option<TlsFault> {
         let inner: &(dyn Error + 'static) = error.get_ref()?;
         inner.downcast_ref::<rustls::Error>().map(TlsFault::from)
     }
 }
 
-/// Why there is no authenticated connection.
+/// A failed TLS handshake.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
-    /// The other side is not who it should be.
+    /// The peer could not be authenticated.
     #[error(transparent)]
     Fault(#[from] TlsFault),
-    /// The socket failed.
+    /// A socket error.
     #[error("{0}")]
     Io(io::Error),
 }
 
 impl HandshakeError {
-    /// Names the kind of error. There are few kinds, so this can be a key; the error's text cannot, because it may contain a stranger's
-    /// bytes.
+    /// Returns a low-cardinality key for the kind of error. The message is unsuitable as a key because it may contain
+    /// untrusted bytes.
     pub fn kind(&self) -> String {
         match self {
             HandshakeError::Fault(fault) => format!("{:?}", std::mem::discriminant(fault)),

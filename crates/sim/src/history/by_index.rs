@@ -1,8 +1,9 @@
-//! Checks in one pass whether a long history is linearizable. Each answer has its commit index and revision, so the order is given. It
-//! remains to check that this order respects real time and explains every answer.
+//! A single-pass linearizability checker for long histories. Each response carries its commit index and revision, which
+//! fixes the order. The checker verifies that this order respects real time and explains every response.
 //!
-//! Calls of unknown outcome have no place in this order. But every change makes one revision, without gaps. So a gap in the revisions of
-//! the known answers was made by calls of unknown outcome, and only there the check must try some of them.
+//! Calls with an unknown outcome (indeterminate calls) have no position in that order. However, every change creates
+//! exactly one revision, so a gap in the observed revisions must come from indeterminate calls. The checker only has to
+//! search within those gaps.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,18 +15,18 @@ use super::inference::Clues;
 use super::model::Model;
 use super::{Answer, Call, NEVER, NotLinearizable, Question, Told};
 
-/// Counts of a history.
+/// Call counts for a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub changes: usize,
     pub refusals: usize,
     pub reads: usize,
-    /// How many writes had an unknown outcome, and how many of these were done.
+    /// Number of indeterminate writes, and how many of them were applied.
     pub unknown: usize,
     pub unknown_done: usize,
 }
 
-/// How many times the check may try a write of unknown outcome in a gap.
+/// Search budget: the maximum number of attempts to place an indeterminate write in a gap.
 const TRIES: usize = 1_000_000;
 
 struct Known<'a> {
@@ -33,30 +34,30 @@ struct Known<'a> {
     answer: &'a Answer,
 }
 
-/// A write of unknown outcome.
+/// A write whose outcome is unknown.
 struct Unknown<'a> {
     operations: &'a [KvOperation],
     keys: BTreeSet<Bytes>,
-    /// The write must come after this commit index: its call began when that entry had been answered.
+    /// Exclusive lower bound on the write's commit index: this entry was acknowledged before the call started.
     behind: u64,
-    /// The revision that the write made, if that is known: a read has returned a value that only this write puts.
+    /// The revision that the write created, if known because a read returned a value that only this write puts.
     made: Option<u64>,
     used: bool,
 }
 
-/// Why the check cannot go on after the writes that it has chosen so far.
+/// A dead end in the search, given the writes chosen so far.
 struct Conflict {
-    /// The position in the known answers that it reached.
+    /// The position reached in the completed calls.
     at: usize,
     why: NotLinearizable,
-    /// The keys that caused the conflict. Another choice that does not change the past of these keys ends in the same conflict.
+    /// The keys that caused the conflict. Any choice that leaves their history unchanged reaches the same conflict.
     keys: BTreeSet<Bytes>,
 }
 
-/// A write that does not help in a gap.
+/// A write that failed to fill a gap.
 struct InVain {
     keys: BTreeSet<Bytes>,
-    /// The keys of the write, and those of the conflict that followed it.
+    /// The write's keys, plus those of the resulting conflict.
     to_blame: BTreeSet<Bytes>,
 }
 
@@ -65,7 +66,7 @@ struct Replay<'a> {
     known: Vec<Known<'a>>,
     unknown: Vec<Unknown<'a>>,
     tries: usize,
-    /// Pasts that cannot lead on, as hashes, by revision and by the keys that they concern.
+    /// Hashes of known dead-end states, indexed by revision and key set.
     hopeless: BTreeMap<u64, BTreeMap<BTreeSet<Bytes>, HashSet<u64>>>,
 }
 
@@ -74,8 +75,8 @@ pub fn check(history: &[Call]) -> Result<Summary, NotLinearizable> {
     let behind = real_time(history)?;
     let mut known: Vec<_> =
         history.iter().filter_map(|call| call.answer.as_ref().map(|answer| Known { call, answer })).collect();
-    // Sorts the writes of one entry by their revisions. A write that changed nothing comes after the change that made its revision. A read
-    // sees whole entries, so it comes last.
+    // Order the writes within an entry by revision. A no-op write follows the change that created its revision. Reads
+    // observe whole entries, so they come last.
     known.sort_by_key(|Known { call, answer }| {
         (answer.commit, call.question.is_a_read(), answer.revision, !answer.told.is_a_change())
     });
@@ -129,8 +130,8 @@ fn one_revision_in_each_place(known: &[Known<'_>]) -> Result<(), NotLinearizable
     Ok(())
 }
 
-/// Checks that a call which began after another one had ended comes after it. Returns for each call the commit index that it must come
-/// after.
+/// Checks that a call that started after another one finished is ordered after it. Returns the lower bound on each
+/// call's commit index.
 fn real_time(history: &[Call]) -> Result<Vec<u64>, NotLinearizable> {
     let mut ends: Vec<_> = history.iter().filter(|call| call.ended != NEVER).collect();
     ends.sort_by_key(|call| call.ended);
@@ -150,7 +151,7 @@ fn real_time(history: &[Call]) -> Result<Vec<u64>, NotLinearizable> {
         let Some((before, commit)) = latest else { continue };
         behind[index] = commit;
         let Some(answer) = &call.answer else { continue };
-        // An entry is answered when it is committed, so a write that begins later gets a later entry.
+        // Entries are acknowledged only once committed, so a write that starts later must get a later entry.
         if answer.commit < commit || !call.question.is_a_read() && answer.commit == commit {
             return Err(NotLinearizable(format!("{call:?} began after {before:?} had ended, and stands before it")));
         }
@@ -159,7 +160,7 @@ fn real_time(history: &[Call]) -> Result<Vec<u64>, NotLinearizable> {
 }
 
 impl Replay<'_> {
-    /// Replays the known answers from place `at` on.
+    /// Replays the completed calls, starting at index `at`.
     fn go(&mut self, mut at: usize, mut model: Model) -> Result<(), Conflict> {
         while let Some(Known { call, answer }) = self.known.get(at) {
             let revision_before = answer.revision - u64::from(answer.told.is_a_change());
@@ -178,11 +179,12 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Fills a gap: a call of unknown outcome has made the next revision, so tries which one it was.
+    /// Fills a revision gap by searching for the indeterminate write that created the next revision.
     ///
-    /// A wrong choice may show only much later. Then only writes that concern the conflict are tried in its place. And what cannot lead on
-    /// is not tried again after a past that differs only in other keys. These are conflict-directed backjumping (Prosser, Hybrid algorithms
-    /// for the constraint satisfaction problem, 1993) and learning (Dechter, Enhancement schemes for constraint processing, 1990).
+    /// A wrong choice may surface much later. The search then retries only writes that touch the conflicting keys, and
+    /// never revisits a dead end whose state differs only in other keys. These techniques are conflict-directed
+    /// backjumping (Prosser, "Hybrid Algorithms for the Constraint Satisfaction Problem", 1993) and nogood learning
+    /// (Dechter, "Enhancement Schemes for Constraint Processing", 1990).
     fn fill(&mut self, at: usize, model: &Model) -> Result<(), Conflict> {
         let Known { call, answer } = &self.known[at];
         let commit = answer.commit;
@@ -195,8 +197,8 @@ impl Replay<'_> {
             return Err(conflict);
         }
         let mut tried: Vec<&[KvOperation]> = Vec::new();
-        // The keys of conflicts that did not concern the write tried. Any other write that leaves these keys alone ends in the same
-        // conflict.
+        // Key sets of conflicts that were independent of the candidate. Any other write that does not touch these keys
+        // hits the same conflict.
         let mut lasting: Vec<BTreeSet<Bytes>> = Vec::new();
         let mut in_vain: Vec<InVain> = Vec::new();
         for index in 0..self.unknown.len() {
@@ -208,14 +210,14 @@ impl Replay<'_> {
             }
             let keys = keys.clone();
             if used {
-                // This write might have filled the gap, if it had not been used before.
+                // This write could have filled the gap if it had not been placed earlier.
                 in_vain.push(InVain { to_blame: keys.clone(), keys });
                 continue;
             }
             tried.push(operations);
             self.tries += 1;
             if self.tries > TRIES {
-                // The conflict names no keys, so no caller tries another write: the whole search ends.
+                // A conflict with no keys stops every caller from trying alternatives, which aborts the search.
                 return Err(conflict);
             }
             self.unknown[index].used = true;
@@ -238,7 +240,7 @@ impl Replay<'_> {
         Err(conflict)
     }
 
-    /// Goes on as if the write `index` had made the next revision.
+    /// Continues the replay, assuming that write `index` created the next revision.
     fn take(&mut self, at: usize, model: &Model, index: usize) -> Result<(), Conflict> {
         let Unknown { operations, ref keys, .. } = self.unknown[index];
         let mut next = model.clone();
@@ -254,7 +256,7 @@ impl Replay<'_> {
         Err(Conflict { at, why: NotLinearizable(String::new()), keys })
     }
 
-    /// Hashes the state of these keys, and which writes to them are used.
+    /// Hashes the state of `keys` and the set of already placed writes that touch them.
     fn past(&self, model: &Model, keys: &BTreeSet<Bytes>) -> u64 {
         let mut hasher = DefaultHasher::new();
         for key in keys {
@@ -268,7 +270,7 @@ impl Replay<'_> {
     }
 }
 
-/// Returns the keys that explain a wrong answer. One of them is enough.
+/// Returns the keys responsible for a mismatched response. For a read, one differing key is enough.
 fn to_blame(question: &Question, told: &Told, expected: &Told) -> BTreeSet<Bytes> {
     match (question, told, expected) {
         (Question::Write(operations), ..) => operations.iter().map(|operation| operation.key().clone()).collect(),

@@ -1,9 +1,10 @@
-//! Checks by search whether a short history is linearizable. It uses only the times of the calls and their answers. It looks for an order
-//! in which no call comes before one that had ended when it began, and in which a plain store gives the same answers (J. Wing and C. Gong,
-//! "Testing and Verifying Concurrent Objects", 1993; with the memory of G. Lowe, "Testing for Linearizability", 2017).
+//! A search-based linearizability checker for short histories, using only call times and responses. It looks for a
+//! total order that respects real time and in which a sequential store returns the same responses (J. Wing and C. Gong,
+//! "Testing and Verifying Concurrent Objects", 1993, with the memoization from G. Lowe, "Testing for Linearizability",
+//! 2017).
 //!
-//! Linearizability is local: keys are searched separately, unless a call concerns several of them. The search ignores revisions and commit
-//! indexes, so it does not rely on what the ledger says about its own order.
+//! Linearizability is a local property, so keys are checked independently unless a call spans several. The search
+//! ignores revisions and commit indexes, so it does not trust the order that the ledger reports.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -13,18 +14,18 @@ use image_cloud_base::protocol::ledger::{Expectation, KvOperation};
 use super::model::Model;
 use super::{Call, NEVER, NotLinearizable, Question, Seen, Told};
 
-/// How many calls a search can have. They concern keys that belong together.
+/// Maximum number of calls in one partition of related keys.
 pub const CALLS_LIMIT: usize = 128;
 
-/// How many states one search may visit.
+/// Maximum number of states that one search may visit.
 const STATES: usize = 2_000_000;
 
-/// Checks a history of at most [`CALLS_LIMIT`] calls on keys that belong together.
+/// Checks a history with at most [`CALLS_LIMIT`] calls per partition of related keys.
 pub fn check(history: &[Call]) -> Result<(), NotLinearizable> {
     parts(history).into_iter().try_for_each(|part| Search::new(part).run())
 }
 
-/// Divides a history into parts that have no key in common.
+/// Splits a history into partitions with disjoint key sets.
 fn parts(history: &[Call]) -> Vec<Vec<&Call>> {
     let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.question)).flatten().collect();
     keys.sort();
@@ -45,13 +46,13 @@ fn parts(history: &[Call]) -> Vec<Vec<&Call>> {
             Some(keys) => keys.first().map(|key| part_of[*key]),
             None => part_of.values().next().copied(),
         };
-        // A list call that is not joined to any key is a part of its own.
+        // A list call that is not linked to any key forms its own partition.
         parts.entry(first.unwrap_or(usize::MAX)).or_default().push(call);
     }
     parts.into_values().collect()
 }
 
-/// Returns the keys of a call; `None` stands for all keys.
+/// Returns the keys that a call touches, or `None` if it touches all keys.
 fn keys_of(question: &Question) -> Option<Vec<&Bytes>> {
     match question {
         Question::Write(operations) => Some(operations.iter().map(KvOperation::key).collect()),
@@ -60,20 +61,20 @@ fn keys_of(question: &Question) -> Option<Vec<&Bytes>> {
     }
 }
 
-/// The content of a store: keys, values and versions.
+/// Store contents as (key, value, version) tuples.
 type Held = Vec<(Bytes, Bytes, u64)>;
 
 struct Search<'a> {
     calls: Vec<&'a Call>,
-    /// The states that were visited: which calls were done, and what the store held then.
+    /// Visited states: a bitset of linearized calls and the resulting store contents.
     known: HashSet<(u128, Held)>,
-    /// The largest set of calls that could be ordered, for the error message.
+    /// The largest set of calls linearized so far, for the error message.
     longest: u128,
 }
 
 impl<'a> Search<'a> {
     fn new(calls: Vec<&'a Call>) -> Self {
-        // A read without an answer proves nothing.
+        // A read without a response imposes no constraint.
         let mut calls: Vec<_> = calls
             .into_iter()
             .filter(|call| call.answer.is_some() || matches!(call.question, Question::Write(_)))
@@ -98,11 +99,12 @@ impl<'a> Search<'a> {
                 return Err(NotLinearizable(format!("undecided after {STATES} states of {} calls", self.calls.len())));
             }
             let waiting = |at: &usize| done & (1 << at) == 0;
-            // A call that began after another one had ended must come after it.
+            // A call that started after another one finished must be ordered after it.
             let first_end = (0..self.calls.len()).filter(waiting).map(|at| self.calls[at].ended).min().unwrap_or(NEVER);
             let may_be_next = |at: &usize| waiting(at) && self.calls[*at].began <= first_end;
             let mut next: Vec<usize> = (0..self.calls.len()).filter(may_be_next).collect();
-            // The last element is tried first: the call that ended first. Calls that never ended are tried only if no other fits.
+            // The stack pops the earliest-finishing call first. Calls that never finished are tried only if no other
+            // call fits.
             next.sort_by_key(|at| std::cmp::Reverse(self.calls[*at].ended));
             for at in next {
                 let call = self.calls[at];
@@ -123,7 +125,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Whether two answers are the same, apart from revisions.
+/// Returns `true` if two responses are equal, ignoring revisions.
 fn alike(one: &Told, other: &Told) -> bool {
     let plain = |found: &[(Bytes, Seen)]| -> Held {
         found.iter().map(|(key, seen)| (key.clone(), seen.value.clone(), seen.version)).collect()
@@ -139,7 +141,8 @@ fn without_revision(why: &str) -> &str {
     why.split(" in revision ").next().unwrap_or(why)
 }
 
-/// Whether a search can check these operations. It cannot if they expect a revision, which depends on the order of all calls.
+/// Returns `false` if the operations require a specific revision, which depends on the global order and cannot be
+/// checked by this search.
 pub fn is_searchable(operations: &[KvOperation]) -> bool {
     let needs_revision =
         |operation: &KvOperation| matches!(operation, KvOperation::Require { expect: Expectation::ModRevision(_), .. });

@@ -1,4 +1,4 @@
-//! What the known answers of a history reveal about changes that no known call has made.
+//! Constraints that a history's completed calls impose on its indeterminate writes, used to prune the search.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use image_cloud_base::protocol::ledger::KvOperation;
 use super::model::Model;
 use super::{Answer, Call, Question, Seen, Told};
 
-/// The keys of operations that put a value.
+/// Returns the keys that these operations set.
 fn puts(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
     operations.iter().filter_map(|operation| match operation {
         KvOperation::Put { key, .. } | KvOperation::Add { key, .. } => Some(key),
@@ -16,7 +16,7 @@ fn puts(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
     })
 }
 
-/// The keys of operations that delete.
+/// Returns the keys that these operations delete.
 fn deletes(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
     operations.iter().filter_map(|operation| match operation {
         KvOperation::Delete { key } => Some(key),
@@ -24,32 +24,32 @@ fn deletes(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
     })
 }
 
-/// What is known about one key. Revisions are in ascending order.
+/// The known history of one key, in ascending revision order.
 #[derive(Default)]
 struct OfKey {
-    /// The state of the key in each revision in which it was read.
+    /// The key's state at each revision where it was read.
     seen: BTreeMap<u64, Option<Seen>>,
-    /// The revisions in which known writes put the key (one for each put), and deleted it.
+    /// Revisions at which completed writes put the key (one per put) or deleted it.
     puts: Vec<u64>,
     deletes: Vec<u64>,
 }
 
 pub struct Clues {
-    /// Revisions that no known call has made.
+    /// Revisions not created by any completed call.
     gaps: Vec<u64>,
-    /// How often a single write of unknown outcome can put the same key.
+    /// Maximum number of puts to one key within a single indeterminate write.
     puts_at_once: usize,
     keys: BTreeMap<Bytes, OfKey>,
 }
 
-/// How many of these revisions are later than `after`, up to `until`.
+/// Counts the revisions that are greater than `after` and at most `until`.
 fn between(revisions: &[u64], after: u64, until: u64) -> usize {
     let not_after = |revision| revisions.partition_point(|other| *other <= revision);
     not_after(until).saturating_sub(not_after(after))
 }
 
 impl Clues {
-    /// Gathers the clues from the known answers, in the order of their revisions, and from the writes of unknown outcome.
+    /// Builds the constraints from the completed calls, in revision order, and the indeterminate writes.
     pub fn gather<'a>(known: impl Iterator<Item = (&'a Call, &'a Answer)>, unknown: &[&[KvOperation]]) -> Clues {
         let puts_of = |operations, key| puts(operations).filter(|other| *other == key).count();
         let at_once = unknown.iter().flat_map(|operations| puts(operations).map(|key| puts_of(operations, key)));
@@ -82,7 +82,8 @@ impl Clues {
         self.keys.entry(key.clone()).or_default()
     }
 
-    /// Returns the revision that a write of unknown outcome has made, if a value was read that no other such write puts.
+    /// Returns the revision that an indeterminate write created, if a read returned a value that no other indeterminate
+    /// write puts.
     pub fn made_by(&self, operations: &[KvOperation], all: &[&[KvOperation]]) -> Option<u64> {
         operations.iter().find_map(|operation| {
             let KvOperation::Put { key, value, .. } = operation else { return None };
@@ -95,18 +96,18 @@ impl Clues {
         })
     }
 
-    /// Returns a key that can no longer become what the next read of it saw, if there is one. The writes in `left` may still be done before
-    /// that read.
+    /// Finds a key that can no longer reach the state observed by its next read, even if the remaining indeterminate
+    /// writes are applied before that read.
     pub fn broken<'a>(&self, model: &Model, left: impl Iterator<Item = &'a [KvOperation]> + Clone) -> Option<&Bytes> {
         let since = model.revision;
         let is_broken = |(key, of_key): &(&Bytes, &OfKey)| {
             let Some((seen_in, next)) = of_key.seen.range(since..).next() else { return false };
             let created = next.as_ref().map(|next| next.create_revision);
             match (model.get(key), next) {
-                // The key is missing, but the next read saw one that was created before now.
+                // The key is absent, but the next read shows that it already existed at this revision.
                 (None, _) => created.is_some_and(|created| created <= since),
                 (Some(now), Some(next)) if next.mod_revision <= since => now != next,
-                // Each put raises the version by one.
+                // Each put increments the version.
                 (Some(now), Some(next)) if next.create_revision <= since => {
                     let least = between(&of_key.puts, since, next.mod_revision);
                     let most = least + self.puts_at_once * between(&self.gaps, since, next.mod_revision);
@@ -114,7 +115,7 @@ impl Clues {
                     now.create_revision != next.create_revision
                         || more.is_none_or(|more| !(least..=most).contains(&(more as usize)))
                 }
-                // The key must be deleted before the next read, and perhaps created again.
+                // The key must be deleted, and possibly recreated, before the next read.
                 (Some(_), _) => {
                     let gone_by = created.unwrap_or(*seen_in);
                     let is_deleted = between(&of_key.deletes, since, gone_by) > 0;

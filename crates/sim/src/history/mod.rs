@@ -1,7 +1,7 @@
-//! Histories of the ledger, as its callers saw them. Two checks find out whether a single store, in one order of calls, explains them.
+//! Client-observed ledger histories and two linearizability checkers.
 //!
-//! [`by_index`] uses the commit index and the revision of each answer, and checks them, too. It is fast, for long histories.
-//! [`by_search`] uses only times and values. It is slow, for short histories.
+//! [`by_index`] uses, and also validates, each response's commit index and revision. It is fast enough for long
+//! histories. [`by_search`] uses only times and values. It is slow and only suits short histories.
 
 pub mod by_index;
 pub mod by_search;
@@ -13,17 +13,17 @@ use std::fmt;
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{KvOperation, KvResult, RefusedWhy};
 
-/// The end of a call that got no answer.
+/// The end time of a call that got no response.
 pub const NEVER: u64 = u64::MAX;
 
-/// One call of a client, from its beginning to its answer, in microseconds on one clock.
+/// One client call, from invocation to response. Times are in microseconds on a single clock.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub client: usize,
     pub began: u64,
     pub ended: u64,
     pub question: Question,
-    /// `None` if the outcome is unknown: the call may have been done, may still be done, or may never be.
+    /// `None` if the outcome is unknown: the call may have been applied, may be applied later, or may never be.
     pub answer: Option<Answer>,
 }
 
@@ -31,18 +31,18 @@ pub struct Call {
 pub enum Question {
     Write(Vec<KvOperation>),
     Get(Bytes),
-    /// All keys.
+    /// Lists all keys.
     List,
 }
 
 impl Question {
-    /// Whether the call never changes the store.
+    /// Returns `true` if the request is read-only.
     pub fn is_a_read(&self) -> bool {
         !matches!(self, Question::Write(_))
     }
 }
 
-/// An answer, with its place in the log.
+/// A response and its position in the log.
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub commit: u64,
@@ -53,13 +53,13 @@ pub struct Answer {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Told {
     Done(Vec<KvResult>),
-    /// The reason for which nothing was done, in the words of [`RefusedWhy`].
+    /// The write was rejected. Holds the display text of the [`RefusedWhy`].
     Refused(String),
-    /// Those of the requested keys that exist, in order.
+    /// The requested keys that exist, in key order.
     Found(Vec<(Bytes, Seen)>),
 }
 
-/// A value with its history.
+/// A value and its revision metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Seen {
     pub value: Bytes,
@@ -69,24 +69,24 @@ pub struct Seen {
 }
 
 impl Told {
-    /// Returns the answer to a write.
+    /// Creates the payload for a write's outcome.
     pub fn written(outcome: Result<Vec<KvResult>, RefusedWhy>) -> Told {
         outcome.map_or_else(|why| Told::Refused(why.to_string()), Told::Done)
     }
 
-    /// Returns the answer to the read of one key.
+    /// Creates the payload for a single-key read.
     pub fn found(key: &Bytes, seen: Option<Seen>) -> Told {
         Told::Found(seen.map(|seen| (key.clone(), seen)).into_iter().collect())
     }
 
-    /// Whether this answers a write that changed something, and so made a revision.
+    /// Returns `true` for a write that modified the store and therefore created a revision.
     pub fn is_a_change(&self) -> bool {
         let Told::Done(results) = self else { return false };
         results.iter().any(|result| !matches!(result, KvResult::AsExpected | KvResult::Deleted(false)))
     }
 }
 
-/// Why no single store explains the calls.
+/// Describes why a history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotLinearizable(pub String);
 

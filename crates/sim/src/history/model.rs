@@ -1,4 +1,4 @@
-//! A second, plain implementation of the store that the ledger promises to be.
+//! A sequential reference model of the ledger's key-value store.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// Answers a call, which may change the store.
+    /// Executes a request, which may modify the store.
     pub fn answer(&mut self, question: &Question) -> Told {
         match question {
             Question::Write(operations) => Told::written(self.write(operations)),
@@ -29,7 +29,7 @@ impl Model {
         self.keys.get(key)
     }
 
-    /// Does all operations or none.
+    /// Applies all operations atomically.
     pub fn write(&mut self, operations: &[KvOperation]) -> Result<Vec<KvResult>, RefusedWhy> {
         let before = (operations.len() > 1).then(|| self.keys.clone());
         let mut results = Vec::with_capacity(operations.len());
@@ -96,7 +96,7 @@ impl Model {
         self.keys.insert(key.clone(), Seen { value, create_revision, mod_revision, version });
     }
 
-    /// Returns the content without its revisions: they depend on the order of calls on unrelated keys.
+    /// Returns the contents without revisions, which depend on the order of calls on unrelated keys.
     pub fn without_revisions(&self) -> Vec<(Bytes, Bytes, u64)> {
         self.keys.iter().map(|(key, seen)| (key.clone(), seen.value.clone(), seen.version)).collect()
     }

@@ -1,9 +1,9 @@
-//! Small programs and libraries in C, built with the compiler that the crate needs anyway.
+//! Builds small C programs and libraries with the C compiler that the project already requires.
 
 use std::path::Path;
 use std::process::Command;
 
-/// Builds `target` from a file below this crate's `src`.
+/// Builds `target` from `source`, a path relative to this crate's `src`.
 pub fn build(source: &str, arguments: &[&str], target: &Path) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(source);
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());

@@ -1,9 +1,10 @@
-//! Simulates three distant machines on one computer. Each has its own network. A router (`router.c`) delivers packets between them some
-//! milliseconds later, and can pull their cables. The test runs at the *desk*, which has a short way to every machine. HTTP and node
-//! traffic leave loopback, so nodes and clients use the bundles of `cloud-node init`.
+//! Simulates three distant machines on one host, each in its own network namespace. A userspace router (`router.c`)
+//! forwards packets between them with a configurable delay and can disconnect them. The test runs on a control host
+//! that has a low-latency link to every machine. HTTP and peer traffic is not on loopback, so nodes and clients use the
+//! credential bundles from `cloud-node init`.
 //!
-//! A program that needs machines runs itself again inside network, mount and process namespaces, as root or as a user who may make them.
-//! The kernel removes the namespaces with their last process, so nothing stays on the computer.
+//! The test binary re-executes itself in new network, mount and PID namespaces, which requires root or user namespaces.
+//! The kernel removes the namespaces when their last process exits, so nothing is left on the host.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -26,21 +27,22 @@ use crate::{MACHINE, wait_for};
 
 pub const NODES: [u16; 3] = [1, 2, 3];
 
-/// The desk's number in the network.
+/// Host number of the control host, where the test runs.
 const DESK: u16 = 4;
 
-/// This variable is set in the process that runs inside the namespaces.
+/// Environment variable that is set in the process running inside the namespaces.
 const INSIDE: &str = "CLOUD_TEST_INSIDE_NAMESPACES";
 
-/// The flags by which `unshare` may make namespaces: none for root, and a user namespace for others, if the system allows that.
+/// `unshare` flags to try in order: none for root, then a user namespace for other users, if the system allows it.
 const WAYS: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
 const NAMESPACES: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
-/// Tries all that machines need of the kernel and of the tools.
+/// Shell command that exercises every required kernel feature and tool.
 const TRIAL: &str = "mount -t tmpfs none /run && ip netns add trial && ip tuntap add cable mode tun \
                      && ip link set cable netns trial && ip -n trial link set lo up";
 
-/// The least, first and largest size of a TCP buffer, in bytes. They let one connection fill a link with a delay of 100 ms.
+/// Minimum, default and maximum TCP buffer sizes, in bytes. Large enough for one connection to saturate a link with a
+/// 100 ms delay.
 const BUFFERS: &str = "4096 65536 33554432";
 
 fn unshare(way: &[&str]) -> Command {
@@ -49,13 +51,12 @@ fn unshare(way: &[&str]) -> Command {
     command
 }
 
-/// Whether this process runs inside the namespaces, where it can make machines.
+/// Returns `true` if this process is inside the namespaces and can create machines.
 pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Returns a command that runs this program again, inside the namespaces, with these arguments. The error says why the system allows no
-/// namespaces.
+/// Returns a command that re-executes this binary inside the namespaces, or the reason why namespaces are unavailable.
 pub fn again(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Result<Command, String> {
     let mut why = Vec::new();
     for way in WAYS {
@@ -72,13 +73,13 @@ pub fn again(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Result<C
     Err(why.join("; "))
 }
 
-/// Runs the test `name` of `module` inside the namespaces. Fails if the system allows none.
+/// Runs test `name` of `module` inside the namespaces. Panics if they are unavailable.
 pub fn test<F: Future<Output = ()>>(module: &str, name: &str, body: impl FnOnce() -> F) {
     let _shared = MACHINE.blocking_read();
     run_inside(module, name, body);
 }
 
-/// Like [`test`], for a test that measures time: no other test runs meanwhile.
+/// Like [`test`], but excludes all other tests. Use it for timing-sensitive tests.
 pub fn test_alone<F: Future<Output = ()>>(module: &str, name: &str, body: impl FnOnce() -> F) {
     let _exclusive = MACHINE.blocking_write();
     run_inside(module, name, body);
@@ -112,36 +113,36 @@ pub fn on(machine: u16, program: impl AsRef<Path>) -> Command {
     command
 }
 
-/// The IP address of a machine.
+/// Returns a machine's IP address.
 pub fn address(machine: u16) -> String {
     format!("10.77.0.{machine}")
 }
 
-/// The host name of a machine, which `/etc/hosts` resolves after [`Machines::know`].
+/// Returns a machine's hostname, which resolves through `/etc/hosts` after [`Machines::know`].
 pub fn name(machine: u16) -> String {
     format!("node-{machine}.example")
 }
 
-/// The machines, with a node on each.
+/// Three simulated machines, each running one node.
 pub struct Machines {
     home: tempfile::TempDir,
-    /// Returns the host of a machine as the configuration names it.
+    /// Maps a machine to the host used for it in the configuration.
     host: fn(u16) -> String,
-    /// The program that runs as a node.
+    /// The node binary.
     program: PathBuf,
     router: Child,
     nodes: BTreeMap<u16, Child>,
 }
 
 impl Machines {
-    /// Starts machines with this delay between them, and a node on each. `more` is added to the configuration.
+    /// Creates machines with `delay` between them and starts a node on each. `more` is appended to the configuration.
     pub fn start(delay: Duration, program: &Path, more: &str) -> Machines {
         let mut machines = Machines::configure(delay, program, more, address);
         NODES.into_iter().for_each(|node| machines.spawn(node));
         machines
     }
 
-    /// Like [`Machines::start`], but starts no node.
+    /// Like [`Machines::start`], but does not start the nodes.
     pub fn configure(delay: Duration, program: &Path, more: &str, host: fn(u16) -> String) -> Machines {
         let home = tempfile::tempdir().unwrap();
         let router = connect(delay, home.path());
@@ -157,7 +158,8 @@ impl Machines {
         machines
     }
 
-    /// From now on all machines can resolve these names. For other names they ask a resolver that does not answer for 30 s.
+    /// Makes these hostnames resolvable on all machines. Other lookups go to an unresponsive resolver and time out
+    /// after 30 s.
     pub fn know(&self, addresses: &[(u16, &str)]) {
         let hosts: String = addresses.iter().map(|(machine, ip)| format!("{ip} {}\n", name(*machine))).collect();
         for (file, text) in
@@ -165,7 +167,7 @@ impl Machines {
         {
             let path = self.path(file);
             let is_new = !path.exists();
-            // The file must never be empty in between: a program that reads it then would ask the resolver.
+            // Overwrite in place: a process that saw an empty file would fall back to the resolver.
             let mut opened = File::options().create(true).write(true).truncate(false).open(&path).unwrap();
             opened.write_all(text.as_bytes()).unwrap();
             opened.set_len(text.len() as u64).unwrap();
@@ -175,7 +177,7 @@ impl Machines {
         }
     }
 
-    /// Gives the machine another IP address, 10.77.1.N.
+    /// Changes the machine's IP address to 10.77.1.N.
     pub fn renumber(&self, machine: u16) {
         ip(&format!("-n machine{machine} addr flush dev cable{machine}"));
         ip(&format!("-n machine{machine} addr add 10.77.1.{machine}/16 dev cable{machine}"));
@@ -191,14 +193,14 @@ impl Machines {
         assert!(self.nodes.insert(node, command.spawn().unwrap()).is_none(), "node {node} was running");
     }
 
-    /// kill -9.
+    /// Sends SIGKILL and waits for the node to exit.
     pub fn kill(&mut self, node: u16) {
         let mut child = self.nodes.remove(&node).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// SIGTERM. Returns how long the node took to end.
+    /// Sends SIGTERM and returns how long the node took to exit.
     pub fn stop(&mut self, node: u16) -> Duration {
         let mut child = self.nodes.remove(&node).unwrap();
         let begun = now();
@@ -207,17 +209,18 @@ impl Machines {
         now().since(begun)
     }
 
-    /// Everything that a node printed and logged.
+    /// Returns a node's combined stdout and stderr.
     pub fn said(&self, node: u16) -> String {
         fs::read_to_string(self.log(node)).unwrap_or_default()
     }
 
-    /// From now on the cables of exactly these machines are pulled. The desk still reaches all machines.
+    /// Disconnects exactly these machines, replacing any earlier faults. The control host can still reach every
+    /// machine.
     pub fn pull(&mut self, machines: &[u16]) {
         self.disturb(machines, &[]);
     }
 
-    /// From now on the cables of exactly these machines lose large packets, and no cable is pulled.
+    /// Drops large packets on exactly these machines' links, replacing any earlier faults.
     pub fn lose_large_packets(&mut self, machines: &[u16]) {
         self.disturb(&[], machines);
     }
@@ -239,7 +242,7 @@ impl Machines {
         self.path(&format!("node-{node}.log"))
     }
 
-    /// Runs the `client` program at the desk, for these nodes.
+    /// Runs the `client` binary on the control host against the given nodes.
     pub fn client(&self, nodes: &[u16], arguments: &[&str]) -> Output {
         let operator = self.path("secrets/operator");
         let mut client = Command::new(crate::paths::binary("client"));
@@ -248,7 +251,7 @@ impl Machines {
         client.env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Makes a home directory for a user who has the cluster's certificate (`ca.pem`), and no other file of it.
+    /// Creates a user's home directory containing only the cluster's CA certificate (`ca.pem`).
     pub fn home_of(&self, name: &str) -> PathBuf {
         let home = self.path(name);
         fs::create_dir(&home).unwrap();
@@ -256,7 +259,7 @@ impl Machines {
         home
     }
 
-    /// Runs the `client` program in that home directory, for one node.
+    /// Runs the `client` binary in the user's home directory against one node.
     pub fn client_of(&self, name: &str, node: u16, arguments: &str) -> Output {
         let home = self.path(name);
         let mut client = Command::new(crate::paths::binary("client"));
@@ -264,7 +267,7 @@ impl Machines {
         client.env_clear().env("HOME", &home).current_dir(home).stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Like [`client_of`](Self::client_of), for a user who names neither a node nor a file.
+    /// Like [`client_of`](Self::client_of), but without node or CA arguments.
     pub fn client_at_home(&self, name: &str, arguments: &str) -> Output {
         let home = self.path(name);
         let mut client = Command::new(crate::paths::binary("client"));
@@ -272,7 +275,7 @@ impl Machines {
         client.stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Opens the client library at the desk, for these nodes.
+    /// Creates a library client on the control host for the given nodes.
     pub fn users(&self, nodes: &[u16]) -> Cluster {
         let operator = self.path("secrets/operator");
         let nodes = self.urls(nodes).iter().map(|url| url.parse().unwrap()).collect();
@@ -283,7 +286,7 @@ impl Machines {
         Cluster::new(settings).unwrap()
     }
 
-    /// Waits until all three are Active and follow the same coordinator.
+    /// Waits until all three nodes are Active and agree on the coordinator.
     pub async fn settled(&self) -> Leadership {
         wait_for("all nodes are active", async || {
             let status: Value = serde_json::from_slice(&self.client(&NODES, &["status", "-o", "json"]).stdout).ok()?;
@@ -295,7 +298,7 @@ impl Machines {
         .await
     }
 
-    /// Waits until all three hold the same state.
+    /// Waits until all three nodes have the same state hash.
     pub async fn replicas_are_equal(&self) {
         wait_for("all replicas are equal", async || {
             let hash: Value = serde_json::from_slice(&self.client(&NODES, &["hash", "-o", "json"]).stdout).ok()?;
@@ -306,7 +309,7 @@ impl Machines {
     }
 }
 
-/// Makes the machines and the network between them. Builds the router's program in `directory`.
+/// Creates the machines and the network between them. The router binary is built in `directory`.
 fn connect(delay: Duration, directory: &Path) -> Child {
     done(Command::new("mount").args(["-t", "tmpfs", "none", "/run"]));
     ip("link set lo up");

@@ -1,4 +1,4 @@
-//! Sets the wall clock of each node of a cluster.
+//! Injects wall clock skew into individual nodes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,14 +12,14 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// The clocks of the nodes that [`Clocks::spawn`] starts.
+    /// Creates a controller for the clocks of nodes started with [`Clocks::spawn`].
     pub fn of(cluster: &TestCluster) -> Clocks {
         let directory = cluster.directory().join("clocks");
         fs::create_dir_all(&directory).unwrap();
         Clocks { directory }
     }
 
-    /// Starts a node whose clock can be set. The clock stays wrong while its node is down.
+    /// Starts a node with an adjustable clock. The offset persists across restarts.
     pub fn spawn(&self, cluster: &mut TestCluster, node: u16) {
         let clock = self.of_node(node);
         if !clock.exists() {
@@ -30,9 +30,9 @@ impl Clocks {
         cluster.spawn_in(node, &[("LD_PRELOAD", libraries.into()), ("CLOCK_AHEAD", clock), ("LARGE_LOST", packets)]);
     }
 
-    /// Sets a node's clock this many seconds ahead of the right time; a negative number sets it behind.
+    /// Sets a node's clock offset in seconds. Positive values run ahead of real time, negative values behind.
     pub fn set(&self, node: u16, ahead_s: i64) {
-        // The node has mapped this file into memory, so it must never be truncated.
+        // The node memory-maps this file, so it must never be truncated.
         let file = File::options().create(true).truncate(false).write(true).open(self.of_node(node)).unwrap();
         file.write_all_at(&ahead_s.to_ne_bytes(), 0).unwrap();
     }

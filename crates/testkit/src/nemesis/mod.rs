@@ -1,4 +1,5 @@
-//! Disturbs a cluster of processes at random, from a seed. Each strike undoes itself: afterwards every node runs.
+//! Seeded random fault injection for a cluster of processes. Each fault is healed before the next one, so all nodes are
+//! running in between.
 
 mod clocks;
 mod packets;
@@ -26,32 +27,32 @@ use clocks::Clocks;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Strike {
-    /// kill -9, and a start some time later.
+    /// SIGKILL, followed by a restart.
     Kill,
-    /// kill -9 of two nodes at the same time: of three, that is the majority.
+    /// SIGKILL of two nodes together, which is a majority in a three-node cluster.
     KillTwo,
-    /// SIGSTOP, later SIGCONT: the node goes on with what it believed before.
+    /// SIGSTOP followed by SIGCONT, so the node resumes with stale state.
     Pause,
-    /// The node's own simulated failure.
+    /// The node's built-in simulated failure.
     Fail,
-    /// One node's messages do not reach the others, or theirs do not reach it.
+    /// An asymmetric partition that drops one node's inbound or outbound messages.
     CutOneWay,
-    /// Like `CutOneWay`, but for seconds, so that all timeouts and leases between the nodes run out.
+    /// Like `CutOneWay`, but lasts several seconds, so all node-to-node timeouts and leases expire.
     CutOneWayLong,
-    /// A minority is cut off from the rest.
+    /// Partitions a minority from the rest.
     Part,
-    /// All messages between nodes are delayed.
+    /// Delays all node-to-node messages.
     Slow,
-    /// One node's large messages are lost. Its heartbeats arrive, and its log entries do not.
+    /// Drops one node's large packets, so its heartbeats arrive but its log entries do not.
     LoseLarge,
-    /// One node's wall clock is wrong.
+    /// Skews one node's wall clock.
     Clock,
-    /// A node comes back with an older copy of its data, as from a backup. It must stay outside the cluster until it is reset and admitted
-    /// anew.
+    /// Restarts a node with stale data, as if restored from a backup. The node must stay out of the cluster until it is
+    /// reset and readmitted.
     OldCopy,
 }
 
-/// The strikes of one round. Each round has them in a random order.
+/// The faults in one round, shuffled each time.
 const ROUND: [Strike; 15] = [
     Strike::Kill,
     Strike::Kill,
@@ -72,7 +73,7 @@ const ROUND: [Strike; 15] = [
 
 const HOUR_S: i64 = 3600;
 
-/// How wrong a clock is, in seconds. If it were a day behind, the nodes' certificates would not be valid yet.
+/// Clock skew ranges, in seconds. A clock that is a day behind would see the node certificates as not yet valid.
 const AHEAD_S: Range<i64> = 60..30 * 24 * HOUR_S;
 const BEHIND_S: Range<i64> = 60..20 * HOUR_S;
 
@@ -80,13 +81,13 @@ pub struct Nemesis {
     rng: SmallRng,
     http: reqwest::Client,
     clocks: Clocks,
-    /// The strikes that are left in this round.
+    /// Faults remaining in the current round.
     round: Vec<Strike>,
-    /// How often each strike was done.
+    /// Number of times each fault was injected.
     pub done: BTreeMap<Strike, usize>,
 }
 
-/// Starts nodes whose clocks the nemesis can set.
+/// Starts a cluster whose clocks the nemesis can control.
 pub fn start(nodes: u16) -> TestCluster {
     let mut cluster = TestCluster::configure(nodes, "");
     let clocks = Clocks::of(&cluster);
@@ -95,7 +96,7 @@ pub fn start(nodes: u16) -> TestCluster {
 }
 
 impl Nemesis {
-    /// Waits until the cluster has begun: before that there is nothing to disturb.
+    /// Creates a nemesis once the cluster is stable.
     pub async fn new(seed: u64, cluster: &TestCluster) -> Nemesis {
         cluster.settled().await;
         let token = format!("Bearer {}", cluster.admin_token().secret());
@@ -105,12 +106,12 @@ impl Nemesis {
         Nemesis { rng, http, clocks, round: Vec::new(), done: BTreeMap::new() }
     }
 
-    /// A pause between strikes.
+    /// Sleeps for a short random interval.
     pub async fn rest(&mut self) {
         self.sleep(20..300).await;
     }
 
-    /// Does the next strike, and undoes it.
+    /// Injects the next fault and then heals it.
     pub async fn strike(&mut self, cluster: &mut TestCluster) {
         if self.round.is_empty() {
             self.round.extend(ROUND);
@@ -170,21 +171,21 @@ impl Nemesis {
         }
     }
 
-    /// `kill -9` of these nodes, and a start some time later.
+    /// Kills these nodes with SIGKILL and restarts them after a random delay.
     pub async fn kill(&mut self, cluster: &mut TestCluster, victims: &[u16]) {
         victims.iter().for_each(|node| cluster.kill(*node));
         self.sleep(1..400).await;
         victims.iter().for_each(|node| self.clocks.spawn(cluster, *node));
     }
 
-    /// Cuts off what the victim receives, or what it sends.
+    /// Drops either the victim's inbound or its outbound messages.
     async fn cut_one_way(&mut self, cluster: &TestCluster, victim: u16, others: &[u16], millis: Range<u64>) {
         let inwards = self.rng.random_bool(0.5);
         let cut = |peer| LinkFault { cut_in: inwards, cut_out: !inwards, ..LinkFault::none(peer) };
         self.fault(cluster, BTreeMap::from([(victim, links(others, cut))]), millis).await;
     }
 
-    /// Sets these faults at the nodes, and clears them after a while.
+    /// Applies the link faults for a random duration, then clears them.
     async fn fault(&mut self, cluster: &TestCluster, faults: BTreeMap<u16, Vec<LinkFault>>, millis: Range<u64>) {
         for (node, links) in &faults {
             post(&self.http, cluster.url(*node) + route::FAULTS, &json!(links)).await;
@@ -198,20 +199,21 @@ impl Nemesis {
         }
     }
 
-    /// Replaces a node's data by an older copy. `client status` must report that, and the commands that it lists must repair it.
+    /// Replaces a node's data with an older backup. `client status` must report the stale data, and the commands that
+    /// it suggests must repair the node.
     async fn restore_old_copy(&mut self, cluster: &mut TestCluster, victim: u16) {
         let data = cluster.directory().join(format!("data/node-{victim}"));
         let copy = cluster.directory().join("copy");
         cluster.kill(victim);
         let copying = Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap();
         assert!(copying.success());
-        // The copy may have every entry that the other nodes have now.
+        // The backup may contain every entry that the other nodes currently have.
         let others = join_all(cluster.running().into_iter().map(|node| cluster.status(node))).await;
         let copied = others.into_iter().flatten().map(|status| status.last_log).max();
         self.clocks.spawn(cluster, victim);
         cluster.settled().await;
 
-        // Wait until the node has confirmed more than the copy has. Without callers there are no new entries.
+        // Wait until the node has acknowledged entries beyond the backup. Without client traffic, that never happens.
         let patience = now() + Duration::from_secs(2);
         let has_more = wait_for("the node has more than its copy", async || {
             let has_more = Some(cluster.status(victim).await?.last_log) > copied;
@@ -230,7 +232,7 @@ impl Nemesis {
         let is_recognised = wait_for(&format!("the old copy of node {victim} is recognised"), async || {
             let (_, table, said) = cluster.client("status").await;
             let is_told = (table + &said).contains(&format!("members replace {victim}"));
-            // Only a leader that has seen how much the node had can recognise the copy.
+            // Only a leader that saw the node's earlier log position can detect the stale data.
             let follows = cluster.status(leader.node.0).await?.coordinator;
             let is_led_by_another = follows.is_some_and(|follows| follows != leader);
             (is_told || is_led_by_another).then_some(is_told)
@@ -253,7 +255,7 @@ impl Nemesis {
         .await;
     }
 
-    /// Returns a node to strike. Mostly that is the leader, if one is known.
+    /// Chooses a node to target, usually the leader if one is known.
     pub async fn victim(&mut self, cluster: &TestCluster) -> u16 {
         let running = cluster.running();
         let any = running[self.rng.random_range(0..running.len())];
@@ -277,7 +279,7 @@ impl Nemesis {
     }
 }
 
-/// The links to these peers, each with this fault.
+/// Builds a link fault for each peer.
 fn links(peers: &[u16], fault: impl Fn(NodeId) -> LinkFault) -> Vec<LinkFault> {
     peers.iter().map(|peer| fault(NodeId(*peer))).collect()
 }

@@ -1,4 +1,4 @@
-//! Loses the large packets that a node sends to the others. Each node has its own switch.
+//! Drops a node's large outgoing packets. Each node is controlled independently.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::TestCluster;
 
-/// The file that switches the loss of a node's large packets.
+/// Returns the file that toggles packet loss for a node, creating it if necessary.
 pub fn file(cluster: &TestCluster, node: u16) -> PathBuf {
     let file = cluster.directory().join(format!("large-lost-{node}"));
     if !file.exists() {
@@ -15,9 +15,9 @@ pub fn file(cluster: &TestCluster, node: u16) -> PathBuf {
     file
 }
 
-/// Switches the loss of a node's large packets on or off.
+/// Enables or disables dropping of a node's large packets.
 pub fn lose_large(cluster: &TestCluster, node: u16, is_so: bool) {
-    // The node has mapped this file into memory, so it must never be truncated.
+    // The node memory-maps this file, so it must never be truncated.
     let file = File::options().write(true).open(file(cluster, node)).unwrap();
     file.write_all_at(&[u8::from(is_so)], 0).unwrap();
 }

@@ -1,4 +1,4 @@
-//! `client set`, `get`, `delete`, `list`, `cas`, `incr`: the key-value store.
+//! The key-value store commands: `client set`, `get`, `delete`, `list`, `cas`, `incr` and `watch`.
 
 use std::io::Read;
 use std::time::Duration;
@@ -20,36 +20,36 @@ use crate::support::target::TargetArguments;
 /// Keys per request of `client list`.
 const PAGE_SIZE: usize = 1000;
 
-/// What every write takes.
+/// Arguments shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct WriteArguments {
-    /// The request's id, 32 hexadecimal digits: repeated within a minute, the write is done once [default: a fresh one]
+    /// Request ID (32 hex digits). Retries with the same ID within a minute are applied only once [default: a new ID]
     #[arg(long, value_name = "ID")]
     pub request_id: Option<RequestId>,
-    /// Send it to this node, and say who leads
+    /// Send the request to this node and report the coordinator
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
-    /// How long to try before giving up; that there is no quorum is said at once
+    /// Time to keep retrying (loss of quorum is reported immediately)
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
     pub timeout: Duration,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
 
-/// What every read takes.
+/// Arguments shared by all reads.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReadArguments {
-    /// Ask any node for what it knows; it may lag behind
+    /// Read from any node's local state, which may be out of date
     #[arg(long)]
     pub stale: bool,
-    /// Ask this node, and say who leads
+    /// Send the request to this node and report the coordinator
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
-    /// How long to try before giving up; that there is no quorum is said at once
+    /// Time to keep retrying (loss of quorum is reported immediately)
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
     pub timeout: Duration,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -69,15 +69,15 @@ Examples:
   client set photo - < cat.jpg       a dash reads the value from standard input
   client set lock me --if-absent     only if the key is not there, else exit 1")]
 pub struct SetArguments {
-    /// The key
+    /// Key to set
     pub key: String,
-    /// Its value, or - for standard input
+    /// Value, or - for stdin
     #[arg(allow_negative_numbers = true)]
     pub value: String,
-    /// Time after which the key is gone, as in 30s
+    /// Time to live, e.g. 30s
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub expires: Option<Duration>,
-    /// Only if the key is not there
+    /// Set the key only if it does not exist
     #[arg(long)]
     pub if_absent: bool,
     #[command(flatten)]
@@ -93,9 +93,9 @@ Examples:
 
 Exit code 3 if there is no such key.")]
 pub struct GetArguments {
-    /// The key
+    /// Key to read
     pub key: String,
-    /// Write the value's bytes and nothing else, not even a line end
+    /// Write the raw value with no trailing newline
     #[arg(long, conflicts_with = "output")]
     pub raw: bool,
     #[command(flatten)]
@@ -109,7 +109,7 @@ Examples:
 
 Exit code 3 if there was no such key.")]
 pub struct DeleteArguments {
-    /// The key
+    /// Key to delete
     pub key: String,
     #[command(flatten)]
     pub write: WriteArguments,
@@ -123,7 +123,7 @@ Examples:
 
 EXPIRES is later if no node leads for a while: the store's clock stands still then. In JSON dates are milliseconds since 1970.")]
 pub struct ListArguments {
-    /// Only keys that begin with this
+    /// Key prefix to filter by
     #[arg(default_value = "")]
     pub prefix: String,
     #[command(flatten)]
@@ -138,15 +138,15 @@ Examples:
 
 Exit code 1 if the value is another.")]
 pub struct CasArguments {
-    /// The key
+    /// Key to update
     pub key: String,
-    /// The value that is expected; with --revision, the new one
+    /// Expected value (with --revision: the new value)
     #[arg(allow_negative_numbers = true)]
     pub expected: String,
-    /// The new value
+    /// New value
     #[arg(allow_negative_numbers = true)]
     pub new: Option<String>,
-    /// Expect the key as it was left by this revision
+    /// Expected revision of the key's last modification
     #[arg(long, value_name = "REVISION")]
     pub revision: Option<u64>,
     #[command(flatten)]
@@ -159,12 +159,12 @@ Examples:
   client incr visits                 adds 1; a key that is not there counts as 0
   client incr views -1 --floor 0     takes 1, but never below 0: exit 1 then")]
 pub struct IncrArguments {
-    /// The key
+    /// Key to update
     pub key: String,
-    /// What is added
+    /// Amount to add
     #[arg(default_value = "1", allow_negative_numbers = true, value_parser = parse_integer)]
     pub by: i64,
-    /// The least value that may come out
+    /// Minimum allowed result
     #[arg(long, allow_negative_numbers = true, value_parser = parse_integer)]
     pub floor: Option<i64>,
     #[command(flatten)]
@@ -180,13 +180,13 @@ Examples:
 
 A node keeps its last 7,000 changes; older revisions end with exit code 1. When a node is lost, another one goes on.")]
 pub struct WatchArguments {
-    /// Only keys that begin with this
+    /// Key prefix to filter by
     #[arg(default_value = "")]
     pub prefix: String,
-    /// Begin after this revision [default: now]
+    /// Start after this revision [default: current revision]
     #[arg(long, value_name = "REVISION")]
     pub after: Option<u64>,
-    /// Form of the result; JSON has one change on each line
+    /// Output format (JSON prints one change per line)
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -344,8 +344,8 @@ pub async fn incr(arguments: IncrArguments, target: &TargetArguments) -> Result<
     }
 }
 
-/// If a write was refused only because of invisible characters around the stored value, adds that to the error. `echo`, for example, writes
-/// a line feed at the end.
+/// Adds a hint if a write failed only because of invisible characters around the stored value, such as the trailing
+/// newline from `echo`.
 async fn explain_invisible_characters(
     mut refused: CommandError,
     key: &str,
@@ -388,7 +388,7 @@ async fn send(
     Ok(written)
 }
 
-/// Opens the cluster, or only one node of it.
+/// Creates a cluster client, restricted to `node` if one is given.
 async fn open_at(node: Option<NodeId>, target: &TargetArguments, timeout: Duration) -> Result<Cluster, CommandError> {
     let cluster = target.open(Some(timeout))?;
     match node {
@@ -397,7 +397,7 @@ async fn open_at(node: Option<NodeId>, target: &TargetArguments, timeout: Durati
     }
 }
 
-/// With `--node`, prints which node answered and which one leads.
+/// With `--node`, reports the responding node and the coordinator.
 async fn say_who_leads(asked: Option<NodeId>, cluster: &Cluster) {
     let Some(asked) = asked else { return };
     match cluster.coordinator_by_their_word().await {
@@ -415,7 +415,7 @@ fn print_written(written: &Written, write: &WriteArguments, what: &str) -> Resul
     Ok(())
 }
 
-/// Reads standard input. Returns it as text or, if it is not UTF-8, in base64.
+/// Reads stdin as text or, if it is not valid UTF-8, as base64.
 fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     let mut bytes = Vec::new();
     let limit = MOST_VALUE_BYTES as u64 + 1;
@@ -430,7 +430,7 @@ fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     Ok(text_or_base64(&bytes))
 }
 
-/// Returns the text on one line, with at most 60 characters.
+/// Flattens `text` to one line and truncates it to 60 characters.
 fn shortened(text: &str) -> String {
     let visible = |character: char| match character {
         '\n' => '↵',

@@ -1,4 +1,4 @@
-//! Completes words with Tab. Clap computes the candidates from its description of the command line.
+//! Tab completion for the shell, using candidates that clap derives from the CLI definition.
 
 use std::path::Path;
 
@@ -33,14 +33,14 @@ impl Highlighter for Completion {}
 impl Validator for Completion {}
 impl Helper for Completion {}
 
-/// Returns the position at which the last word begins.
+/// Returns the byte offset of the last word.
 fn start_of_last_word(line: &str) -> usize {
-    // A blank within quotes or behind a backslash belongs to the word.
+    // Quoted or escaped whitespace is part of the word.
     let is_between = |at: &usize| shlex::split(&line[..*at]).is_some();
     line.rmatch_indices([' ', '\t', '\n']).map(|(at, _)| at).find(is_between).map_or(0, |at| at + 1)
 }
 
-/// Returns the words that `prefix` may become; `None` if the line cannot be parsed.
+/// Returns the completions for `prefix`, or `None` if the line cannot be parsed.
 fn candidates(before: &str, prefix: &str) -> Option<Vec<String>> {
     let mut words = shlex::split(before)?;
     if words.first().is_none_or(|word| word != "client") {
@@ -53,23 +53,23 @@ fn candidates(before: &str, prefix: &str) -> Option<Vec<String>> {
     let words = words.into_iter().map(Into::into).collect();
     let found = complete(&mut command_line(), words, place, Some(Path::new("."))).ok()?;
     let text = |candidate: &CompletionCandidate| candidate.get_value().to_str().map(str::to_owned);
-    // File names may come from strangers, and control characters in them could steer the terminal.
+    // File names are untrusted: control characters could inject terminal escape sequences.
     let is_text = |text: &String| !text.contains(char::is_control);
     let mut found: Vec<String> = found.iter().filter_map(text).filter(is_text).collect();
     if prefix.is_empty() && found.iter().any(|text| !text.starts_with('-')) {
-        // Offer flags only after a dash, and leave out the directory itself, which is rarely meant.
+        // Suggest flags only after a dash, and omit ".", which is rarely wanted.
         found.retain(|text| !text.starts_with('-') && text != ".");
     }
     Some(found)
 }
 
-/// The command line of the program, with `exit`, which only the shell knows.
+/// Returns the CLI definition plus the shell-only `exit` command.
 fn command_line() -> clap::Command {
     let exit = clap::Command::new("exit").visible_alias("quit");
     args::command_line().subcommand(exit).mut_subcommand("shell", |shell| shell.hide(true))
 }
 
-/// Escapes a text, so that it is one word of a line.
+/// Escapes `text` so that it parses as a single word.
 fn escaped(text: &str) -> String {
     escape(text.to_owned(), Some('\\'), |letter| matches!(letter, ' ' | '"' | '\'' | '\\' | '#'), Quote::None)
 }
@@ -80,14 +80,14 @@ mod tests {
 
     use super::*;
 
-    /// Returns what Tab shows at the end of the line.
+    /// Returns the suggestions for Tab at the end of `line`.
     fn shown(line: &str) -> Vec<String> {
         let history = MemHistory::new();
         let (_, pairs) = Completion.complete(line, line.len(), &Context::new(&history)).unwrap();
         pairs.into_iter().map(|pair| pair.display).collect()
     }
 
-    /// Returns the line after Tab, if there is only one candidate.
+    /// Returns `line` after completing its only candidate.
     fn completed(line: &str) -> String {
         let history = MemHistory::new();
         let (start, pairs) = Completion.complete(line, line.len(), &Context::new(&history)).unwrap();

@@ -1,4 +1,4 @@
-//! The shell at a terminal: it edits, completes and remembers lines, and its prompt says who leads.
+//! Interactive shell with line editing, completion, history and a prompt that shows the current leader.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,19 +20,19 @@ use crate::support::exit::{CommandError, Exit};
 use crate::support::keystore::StoreArguments;
 use crate::support::target::TargetArguments;
 
-/// How many lines the history keeps.
 const HISTORY_LINES: usize = 1000;
 
-/// How long a prompt waits for the name of the leader: too short for a person to notice.
+/// How long the prompt waits for a leader lookup. Short enough to be imperceptible.
 const LEADER_WAIT: Duration = Duration::from_millis(100);
 
 /// Polling interval for the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the commands that a person types.
+/// Runs the interactive read-eval loop.
 pub async fn typed(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let shell = Shell::new(arguments, target);
-    // Commands may listen for SIGTERM. After that the signal no longer ends the program by itself, so the shell must.
+    // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
+    // itself.
     tokio::spawn(end_on_sigterm(crate::support::signals::watch(SignalKind::terminate())?));
     let (sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
@@ -40,7 +40,7 @@ pub async fn typed(arguments: &Arguments, target: &TargetArguments) -> Result<()
     let mut editor = editor().map_err(no_terminal)?;
     let history = load_history(&mut editor, &arguments.user.keys.store);
     eprintln!("`help` lists the commands, Tab completes them, Ctrl-D ends the shell.");
-    // If the leader is not known in time, the prompt goes without it.
+    // If the lookup times out, show the prompt without the leader.
     let _ = timeout(LEADER_WAIT, prompt.changed()).await;
     loop {
         let text = prompt.borrow_and_update().clone();
@@ -53,7 +53,7 @@ pub async fn typed(arguments: &Arguments, target: &TargetArguments) -> Result<()
         if editor.add_history_entry(&typed).is_ok_and(|is_new| is_new)
             && let Some(path) = &history
         {
-            // The shell goes on if the history cannot be written, as on a full disk.
+            // Ignore failures to write the history, e.g. on a full disk.
             let _ = editor.append_history(path);
         }
         // Pasted text may have several lines.
@@ -64,7 +64,7 @@ pub async fn typed(arguments: &Arguments, target: &TargetArguments) -> Result<()
                 Outcome::Done | Outcome::Failed(_) => {}
             }
         }
-        // The command may have changed who leads, so ask again.
+        // The command may have changed the leader, so refresh the prompt.
         prompt.mark_unchanged();
         poll_now.notify_one();
         let _ = timeout(LEADER_WAIT, prompt.changed()).await;
@@ -75,13 +75,13 @@ fn no_terminal(error: ReadlineError) -> CommandError {
     CommandError::new(Exit::Failed, format!("cannot read from the terminal: {error}"))
 }
 
-/// Keeps the name of the leader in the prompt up to date, also while a command runs.
+/// Keeps the leader shown in the prompt up to date, even while a command is running.
 async fn follow_leader(target: TargetArguments, prompt: watch::Sender<String>, poll_now: Arc<Notify>) {
     let pause = async || {
         let _ = timeout(LEADER_POLL_INTERVAL, poll_now.notified()).await;
     };
     loop {
-        // Open the cluster anew after each error: the nodes may have been started since, with TLS.
+        // Recreate the client after each error: the nodes may since have been started with TLS.
         if let Ok(settings) = target.settings()
             && let Ok(cluster) = Cluster::new(settings)
         {
@@ -93,14 +93,14 @@ async fn follow_leader(target: TargetArguments, prompt: watch::Sender<String>, p
                 pause().await;
             };
             let has_no_leader = matches!(error, ClientError::NoCoordinator | ClientError::NobodyAnswers { .. });
-            // Some nodes do not tell callers without a signature who leads.
+            // Some nodes do not reveal the leader to unauthenticated clients.
             prompt.send_replace(if has_no_leader { "no leader> " } else { "client> " }.to_owned());
         }
         pause().await;
     }
 }
 
-/// Runs a line until it is done or the user presses Ctrl-C.
+/// Runs a line until it completes or the user presses Ctrl-C.
 async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, CommandError> {
     let mut interrupt = crate::support::signals::watch(SignalKind::interrupt())?;
     let blocked = tokio::spawn(end_if_blocked(crate::support::signals::watch(SignalKind::interrupt())?));
@@ -109,10 +109,10 @@ async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, Com
     let outcome = tokio::select! {
         outcome = &mut running => outcome,
         _ = interrupt.recv() => {
-            // The terminal has written `^C` on this line.
+            // Move past the `^C` echoed by the terminal.
             eprintln!();
             if crate::support::signals::IS_SERVING.load(Ordering::Relaxed) {
-                // `client serve` has received the signal, too. Give it time to tell the cluster that it ends.
+                // `client serve` also received the signal. Give it time to deregister from the cluster.
                 let _ = timeout(crate::support::signals::TIME_TO_LEAVE, running).await;
                 crate::support::signals::IS_SERVING.store(false, Ordering::Relaxed);
             }
@@ -123,7 +123,7 @@ async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, Com
     Ok(outcome)
 }
 
-/// Ends the shell on SIGTERM. `client serve` first gets time to tell the cluster that it ends.
+/// Exits on SIGTERM, after giving `client serve` time to deregister from the cluster.
 async fn end_on_sigterm(mut terminate: Signal) {
     terminate.recv().await;
     let end = now() + crate::support::signals::TIME_TO_LEAVE;
@@ -133,7 +133,8 @@ async fn end_on_sigterm(mut terminate: Signal) {
     std::process::exit(Exit::Terminated as i32);
 }
 
-/// Ends the shell at the second Ctrl-C. A command that computes or reads standard input notices the first one only when it is done.
+/// Exits on the second Ctrl-C. A command that is computing or reading stdin cannot handle the first one until it
+/// finishes.
 async fn end_if_blocked(mut interrupt: Signal) {
     interrupt.recv().await;
     sleep(crate::support::signals::TIME_TO_END).await;
@@ -149,12 +150,12 @@ fn editor() -> rustyline::Result<Editor<Completion, FileHistory>> {
     Ok(editor)
 }
 
-/// Loads the history of earlier shells. Returns its file, which is beside the user's keys; `None` if there is no place for one.
+/// Loads the shell history and returns its path in the key directory, or `None` if that directory is unavailable.
 fn load_history(editor: &mut Editor<Completion, FileHistory>, store: &StoreArguments) -> Option<PathBuf> {
-    // This makes the directory, with no access for other users.
+    // Creates the directory with owner-only permissions.
     store.open().ok()?;
     let path = store.directory().ok()?.join("history");
-    // The file is missing until the first line is typed.
+    // The file does not exist until the first line is entered.
     let _ = editor.load_history(&path);
     Some(path)
 }

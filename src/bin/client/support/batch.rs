@@ -1,4 +1,5 @@
-//! Runs a command for several pictures: a few at a time, with a progress bar. At the end it reports each failure.
+//! Batch execution: runs a command on multiple images with bounded concurrency and a progress bar, then reports all
+//! failures.
 
 use std::path::{Path, PathBuf};
 
@@ -10,13 +11,13 @@ use serde_json::Value;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::{Format, json_line, print_line, print_values};
 
-/// How many pictures are processed at the same time: enough to keep a cluster busy, and few enough to fit into memory.
+/// Enough to keep a cluster busy while bounding memory use.
 const PICTURES_AT_ONCE: usize = 4;
 
-/// Calls `work` for each item and prints the line that it returns. `done` is the verb for the summary, as in "locked".
+/// Calls `work` for each item and prints the line it returns. `done` is the verb for the summary, e.g. "encrypted".
 ///
 /// # Errors
-/// As [`Outcome::summary`].
+/// See [`Outcome::summary`].
 pub async fn each<'a, T, F>(all: &'a [T], done: &str, work: impl Fn(&'a T) -> F) -> Result<(), CommandError>
 where
     F: Future<Output = Result<String, CommandError>>,
@@ -24,19 +25,19 @@ where
     collect(all, work, |line| eprintln!("{line}")).await.summary(done, "pictures")
 }
 
-/// What came of several items.
+/// The results and failures of a batch.
 pub struct Outcome<R> {
-    /// The results of those that succeeded, in the order of the command line.
+    /// Successful results, in input order.
     pub results: Vec<R>,
     failures: Vec<CommandError>,
 }
 
-/// Calls `work` for each item. `show` may print a result as soon as it is there.
+/// Calls `work` for each item, and `show` for each result as it completes.
 pub async fn collect<'a, T, R, F>(all: &'a [T], work: impl Fn(&'a T) -> F, show: impl Fn(&R)) -> Outcome<R>
 where
     F: Future<Output = Result<R, CommandError>>,
 {
-    // `indicatif` shows no bar without a terminal.
+    // `indicatif` hides the bar when there is no terminal.
     let style =
         ProgressStyle::with_template("{bar:30} {pos} of {len}  {elapsed}").unwrap_or(ProgressStyle::default_bar());
     let bar = if all.len() == 1 { ProgressBar::hidden() } else { ProgressBar::new(all.len() as u64) }.with_style(style);
@@ -64,18 +65,15 @@ fn in_order<T>(mut found: Vec<(usize, T)>) -> Vec<T> {
 }
 
 impl<R> Outcome<R> {
-    /// All results, if nothing failed.
-    ///
-    /// # Errors
-    /// The first failure.
+    /// Returns all results, or the first failure.
     pub fn all(self) -> Result<Vec<R>, CommandError> {
         self.failures.into_iter().next().map_or(Ok(self.results), Err)
     }
 
-    /// Says how many succeeded, as in "locked all 3 pictures". Of a single item there is nothing to count.
+    /// Prints a summary, e.g. "encrypted all 3 images". Prints nothing for a single item.
     ///
     /// # Errors
-    /// Names the items that failed, and why. If all failed for the same reason, the exit code is that of the reason.
+    /// Lists the failed items with their errors. If all items failed with the same exit code, that code is used.
     pub fn summary(mut self, done: &str, items: &str) -> Result<(), CommandError> {
         let (succeeded, all) = (self.results.len(), self.results.len() + self.failures.len());
         if all == 1 {
@@ -93,7 +91,7 @@ impl<R> Outcome<R> {
     }
 }
 
-/// Calls `work` for each picture. If there are several, the errors name theirs.
+/// Calls `work` for each image. With multiple images, errors are prefixed with the path.
 pub async fn ask<'a, A>(
     pictures: &'a [PathBuf],
     work: impl AsyncFn(&'a Path) -> Result<A, CommandError>,
@@ -108,7 +106,7 @@ pub async fn ask<'a, A>(
 }
 
 impl<'a, A> Outcome<(&'a Path, A)> {
-    /// Replaces each answer by what `change` makes of it.
+    /// Applies `change` to each successful result.
     pub fn map<B>(self, change: impl Fn(A) -> B) -> Outcome<(&'a Path, B)> {
         let results = self.results.into_iter().map(|(picture, answer)| (picture, change(answer))).collect();
         Outcome { results, failures: self.failures }
@@ -116,10 +114,10 @@ impl<'a, A> Outcome<(&'a Path, A)> {
 }
 
 impl<A: Serialize> Outcome<(&Path, A)> {
-    /// Prints the answers as JSON, a line each. Those of several pictures have their names, too.
+    /// Prints each result as a line of JSON. With multiple images, each line includes the file name.
     ///
     /// # Errors
-    /// As [`summary`](Self::summary).
+    /// See [`summary`](Self::summary).
     pub fn print_json(self, done: &str) -> Result<(), CommandError> {
         let is_one = self.results.len() + self.failures.len() == 1;
         for (picture, answer) in &self.results {
@@ -136,11 +134,11 @@ impl<A: Serialize> Outcome<(&Path, A)> {
     }
 }
 
-/// Calls `work` for each picture, and prints what it returns: the answer as JSON, or the line for people. `done` is the verb for the
-/// summary.
+/// Calls `work` for each image and prints either the JSON value or the human-readable line it returns. `done` is the
+/// verb for the summary.
 ///
 /// # Errors
-/// As [`Outcome::summary`].
+/// See [`Outcome::summary`].
 pub async fn answer<'a, A: Serialize>(
     pictures: &'a [PathBuf],
     done: &str,
@@ -156,10 +154,10 @@ pub async fn answer<'a, A: Serialize>(
     if format == Format::Json { outcome.print_json(done) } else { outcome.summary(done, "pictures") }
 }
 
-/// Calls `work` for each picture, and prints the values that it returns: a table or a line of JSON for each.
+/// Calls `work` for each image and prints each result as a table or a line of JSON.
 ///
 /// # Errors
-/// As [`Outcome::summary`].
+/// See [`Outcome::summary`].
 pub async fn show_values<'a, A: Serialize>(
     pictures: &'a [PathBuf],
     done: &str,

@@ -1,4 +1,4 @@
-//! Asks the user at the terminal for confirmation.
+//! Interactive confirmation prompt.
 
 use std::io::{IsTerminal, stdin};
 use std::time::Duration;
@@ -8,11 +8,11 @@ use tokio::time::sleep;
 
 use crate::support::exit::{CommandError, Exit};
 
-/// How often stdin is checked for an answer.
+/// Interval for polling stdin.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Asks for confirmation, and fails unless the user agrees. Without a terminal nobody can answer: the error then gives the consequence, and
-/// says that `--yes` is needed.
+/// Prompts for confirmation and fails unless the user confirms. If stdin is not a terminal, fails with an error that
+/// states `consequence` and suggests `--yes`.
 pub async fn agrees(consequence: &str, question: &str) -> Result<(), CommandError> {
     if !stdin().is_terminal() {
         return Err(CommandError::new(Exit::Failed, format!("{consequence}; to do it all the same, add --yes")));
@@ -24,7 +24,7 @@ pub async fn agrees(consequence: &str, question: &str) -> Result<(), CommandErro
         sleep(POLL_INTERVAL).await;
     }
     let mut answer = String::new();
-    // A failed read leaves the answer empty, which means no.
+    // A failed read leaves the input empty, which counts as "no".
     let _ = stdin().read_line(&mut answer);
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),

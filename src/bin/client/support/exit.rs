@@ -1,4 +1,4 @@
-//! Maps each error to an exit code and to the text that reports it.
+//! Maps errors to exit codes and messages.
 
 use std::io;
 use std::path::Path;
@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::support::output_format::Format;
 
-/// The exit codes that all programs of Image Cloud share.
+/// Exit codes shared by all Image Cloud binaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
@@ -35,7 +35,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The `code` of an error in JSON, unless a node has given one.
+    /// The `code` field of a JSON error, used when no node supplied one.
     const fn name(self) -> &'static str {
         match self {
             Exit::Done => "done",
@@ -57,17 +57,17 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command ends without having done its work.
+/// A command failure.
 #[derive(Clone, Debug)]
 pub struct CommandError {
     pub exit: Exit,
-    /// One line for stderr; `None` if everything has been said.
+    /// The message for stderr, or `None` if there is nothing more to report.
     pub text: Option<String>,
-    /// The refusal of a node, if one refused.
+    /// The error response from a node, if any.
     pub refusal: Option<Box<Problem>>,
     /// Whether the same command may succeed later.
     pub is_worth_a_retry: bool,
-    /// The request, if it may have been done despite the error. Repeated with the same id it is done only once.
+    /// Set if the request may have been applied despite the error. Retrying with the same ID is idempotent.
     pub request_id: Option<RequestId>,
 }
 
@@ -86,14 +86,14 @@ impl CommandError {
         CommandError { refusal, is_worth_a_retry, ..CommandError::new(exit_of_attempt(error), text) }
     }
 
-    /// Names the picture that the error is about, where the text does not.
+    /// Prefixes the message with a file path, unless it already contains it.
     pub fn about(self, picture: &Path) -> Self {
         let name = picture.display().to_string();
         let text = self.text.map(|text| if text.contains(&name) { text } else { format!("{name}: {text}") });
         CommandError { text, ..self }
     }
 
-    /// Adds that the request may have been done, and how to repeat it safely.
+    /// Marks the request's outcome as unknown and adds a hint for retrying safely.
     pub fn left_open(mut self, id: RequestId) -> Self {
         if let Some(text) = &mut self.text
             && !text.contains(&id.to_string())
@@ -104,7 +104,7 @@ impl CommandError {
         self
     }
 
-    /// The line for stderr, in the format that the result would have had.
+    /// Renders the error for stderr in the command's output format.
     pub fn line(&self, format: Format) -> Option<String> {
         let text = self.text.as_ref()?;
         if format == Format::Table {
@@ -115,7 +115,7 @@ impl CommandError {
             "code": refusal.map_or_else(|| self.exit.name().to_owned(), |problem| problem.code.name()),
             "message": text,
             "exit_code": self.exit as u8,
-            // Not for a program to retry blindly: under a new id, a request that may have been done would be done twice.
+            // A blind retry would use a new ID and could apply the request twice.
             "retryable": self.is_worth_a_retry && self.request_id.is_none(),
             "request_id": self.request_id,
             "retry_after_ms": refusal.and_then(|problem| problem.retry_after_ms),
@@ -123,7 +123,7 @@ impl CommandError {
         Some(json!({ "error": error }).to_string())
     }
 
-    /// An error of the file system. `what` says what failed, as in "cannot read cat.jpg".
+    /// Wraps a file system error. `what` describes the failed operation, e.g. "cannot read cat.jpg".
     pub fn file(what: impl std::fmt::Display, error: &io::Error, what_to_do: &str) -> Self {
         CommandError::new(exit_of_io(error), format!("{what}: {error}; {what_to_do}"))
     }
@@ -268,7 +268,7 @@ impl From<LeaseError> for CommandError {
 impl From<SinkError> for CommandError {
     fn from(error: SinkError) -> Self {
         let exit = match &error {
-            // The reader closed the pipe and expects no message.
+            // The reader closed the pipe, so exit silently.
             SinkError::Closed => return CommandError::quiet(Exit::Failed),
             SinkError::Io { source, .. } => exit_of_io(source),
             SinkError::Terminal => Exit::Usage,
@@ -370,7 +370,7 @@ mod tests {
         ClientError::Exchange { address: "http://127.0.0.1:1".into(), source }.into()
     }
 
-    /// The `code` in JSON is stable: a node's own code if a node refused, else the name of the exit code.
+    /// The JSON `code` is the node's problem code if there is one, and otherwise the name of the exit code.
     #[test]
     fn json_errors_have_stable_codes() {
         let busy = Problem::new(ProblemCode::Overloaded, "256\nwait").retry_after(60);

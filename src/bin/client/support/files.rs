@@ -1,4 +1,4 @@
-//! Reads the pictures that commands name, up to the configured size.
+//! Input image arguments: expands directories and reads files within the configured size limits.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,18 +11,18 @@ use image_cloud_image::{Format, Limits, begins_locked};
 
 use crate::support::exit::{CommandError, Exit};
 
-/// The path that stands for stdin.
+/// The path that denotes stdin.
 const STDIN: &str = "-";
 
-/// How many of a file's first bytes show what kind of picture it is.
+/// The number of leading bytes used to detect the image format.
 const BEGINNING: u64 = 4096;
 
-/// Reads an original picture, or stdin for `-`.
+/// Reads an original image, or stdin for `-`.
 pub fn read_original(path: &Path, limits: &Limits) -> Result<Bytes, CommandError> {
     read_up_to(path, limits.original_bytes, "limits.original_mib")
 }
 
-/// Reads any picture, or stdin for `-`. Locked and labelled ones may be larger than originals.
+/// Reads any image, or stdin for `-`. Sealed and labeled images have a higher size limit than originals.
 pub fn read(path: &Path, limits: &Limits) -> Result<Bytes, CommandError> {
     read_up_to(path, limits.file_bytes(), "limits.sealed_mib")
 }
@@ -32,7 +32,7 @@ pub fn is_pipe(path: &Path) -> bool {
     path == Path::new(STDIN) || path.metadata().is_ok_and(|there| !there.is_file() && !there.is_dir())
 }
 
-/// Opens a picture file. Returns it with its length.
+/// Opens an image file and returns it with its length.
 fn open(path: &Path) -> Result<(File, u64), CommandError> {
     let cannot_read =
         |error| CommandError::file(format!("cannot read {}", path.display()), &error, "name a picture file");
@@ -68,14 +68,14 @@ fn read_up_to(path: &Path, limit: u64, setting: &str) -> Result<Bytes, CommandEr
     Ok(bytes.into())
 }
 
-/// The first bytes of a file, which show what kind of picture it is.
+/// Reads enough leading bytes to detect the image format.
 fn beginning_of(path: &Path) -> io::Result<Vec<u8>> {
     let mut beginning = Vec::new();
     File::open(path)?.take(BEGINNING).read_to_end(&mut beginning)?;
     Ok(beginning)
 }
 
-/// What to add to the message about a file that was written, if its name promises another kind of picture.
+/// Returns a message suffix if the written file's extension does not match its format.
 pub fn remark_on_name(written: &Sink) -> String {
     let remark = || {
         let path = written.file()?;
@@ -87,14 +87,14 @@ pub fn remark_on_name(written: &Sink) -> String {
     remark().unwrap_or_default()
 }
 
-/// Whether a file is meant, by its first bytes.
+/// A predicate on a file's leading bytes.
 type Kind = fn(&[u8]) -> bool;
 
-/// A picture that is not locked.
+/// Matches images that are not sealed.
 const ORIGINAL: Kind = |beginning| Format::of(beginning).is_some() && !begins_locked(beginning);
 
-/// Returns the pictures that a user has named. A directory stands for the pictures in it: those of the first kind that is found there, in
-/// the order of their names. A directory without any stays.
+/// Replaces each directory with its sorted matches for the first filter that matches any file. Directories with no
+/// matches are left in the list.
 fn in_directories(named: &[PathBuf], kinds: &[Kind]) -> Vec<PathBuf> {
     let pictures = |path: &PathBuf| {
         let found = kinds.iter().map(|kind| in_directory(path, *kind)).find(|found| !found.is_empty());
@@ -103,19 +103,19 @@ fn in_directories(named: &[PathBuf], kinds: &[Kind]) -> Vec<PathBuf> {
     named.iter().flat_map(pictures).collect()
 }
 
-/// The pictures that a user has named. Of a directory these are the ones that are not locked, or if it has none, the locked ones.
+/// Expands the input paths. A directory yields its unsealed images or, if it has none, its sealed ones.
 pub fn pictures_in(named: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let found = in_directories(named, &[ORIGINAL, begins_locked]);
     refuse_directories(&found, "picture")?;
     Ok(found)
 }
 
-/// Whether a file is a picture that is not locked.
+/// Whether the file is an image that is not sealed.
 pub fn is_original(path: &Path) -> bool {
     path.is_file() && beginning_of(path).is_ok_and(|beginning| ORIGINAL(&beginning))
 }
 
-/// Returns nothing if the path is no directory, or cannot be read.
+/// Lists the matching files in a directory. Returns an empty list if `path` is not a readable directory.
 fn in_directory(path: &Path, kind: Kind) -> Vec<PathBuf> {
     let is_meant = |path: &PathBuf| {
         let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
@@ -127,14 +127,14 @@ fn in_directory(path: &Path, kind: Kind) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the locked pictures that a user has named, by file, directory or id.
+/// Expands input paths (files, directories or IDs) to sealed images.
 pub fn locked(named: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let found = in_directories(named, &[begins_locked]);
     refuse_directories(&found, "locked picture")?;
     Ok(found)
 }
 
-/// Fails if [`in_directories`] has left a directory, because there is no such picture in it.
+/// Fails if [`in_directories`] left a directory unexpanded because nothing in it matched.
 fn refuse_directories(found: &[PathBuf], what: &str) -> Result<(), CommandError> {
     match found.iter().find(|path| path.is_dir()) {
         Some(directory) => {
@@ -144,14 +144,14 @@ fn refuse_directories(found: &[PathBuf], what: &str) -> Result<(), CommandError>
     }
 }
 
-/// The picture that a command is about, by its place or by name: either is the first that somebody tries.
+/// One input image, given positionally or with `--input`.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct PictureArgument {
-    /// The picture; `-` for stdin
+    /// Input image, or `-` for stdin
     #[arg(value_name = "FILE")]
     picture: Option<PathBuf>,
-    /// The same by name
+    /// Input image (alternative to the positional argument)
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
 }
@@ -162,17 +162,17 @@ impl PictureArgument {
     }
 }
 
-/// The same, of a command that takes several.
+/// One or more input images, given positionally or with `--input`.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct PicturesArgument {
-    /// One picture or more, or a directory with pictures; `-` for stdin
+    /// Input images or directories, or `-` for stdin
     #[arg(value_name = "FILE")]
     pictures: Vec<PathBuf>,
-    /// The same by name
+    /// Input images (alternative to the positional arguments)
     #[arg(short, long, value_name = "FILE", num_args = 1..)]
     input: Vec<PathBuf>,
-    /// What [`paths`](Self::paths) has found.
+    /// The cached result of [`paths`](Self::paths).
     #[arg(skip)]
     found: OnceLock<Vec<PathBuf>>,
 }
@@ -182,7 +182,7 @@ impl PicturesArgument {
         if self.pictures.is_empty() { &self.input } else { &self.pictures }
     }
 
-    /// The picture, if the user has named a single one and no directory.
+    /// Returns the input if it is a single path and not a directory.
     pub fn single(&self) -> Option<&Path> {
         match self.named() {
             [one] if !one.is_dir() => Some(one),
@@ -190,17 +190,19 @@ impl PicturesArgument {
         }
     }
 
-    /// The pictures, at least one. Of a directory these are the ones that are not locked, or if it has none, the locked ones.
+    /// Returns the expanded inputs, which are never empty. A directory yields its unsealed images or, if it has none,
+    /// its sealed ones.
     pub fn paths(&self) -> &[PathBuf] {
         self.found.get_or_init(|| in_directories(self.named(), &[ORIGINAL, begins_locked]))
     }
 
-    /// The pictures, for a command that is about locked ones.
+    /// Returns the inputs of a command that operates on sealed images.
     pub fn locked(&self) -> Result<Vec<PathBuf>, CommandError> {
         locked(self.named())
     }
 
-    /// Fails if the only picture cannot be opened, before any call to the cluster. If there are several, the others can still be sent.
+    /// Fails early, before contacting the cluster, if the only input cannot be opened. With several inputs, the others
+    /// can still be processed.
     pub fn check(&self) -> Result<(), CommandError> {
         refuse_directories(self.paths(), "picture")?;
         match self.paths() {

@@ -1,4 +1,4 @@
-//! The user who runs a command: finds the user's keys on this machine, for the cluster that is called.
+//! Arguments that select the current user and load that user's local keys for the target cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,23 +16,23 @@ use crate::support::exit::{CommandError, Exit};
 use crate::support::keystore::StoreArguments;
 use crate::support::target::TargetArguments;
 
-/// Warn if this machine's clock is off by more than this, in milliseconds: half of what the nodes accept.
+/// The clock skew that triggers a warning: half of what the nodes accept.
 const CLOCK_WARNING_MS: u64 = SIGNED_WITHIN_MS / 2;
 
-/// Where keys are, and what they lie under.
+/// The key store and the source of its passphrase.
 #[derive(Clone, Debug, clap::Args)]
 pub struct KeyArguments {
     #[command(flatten)]
     pub store: StoreArguments,
-    /// Read the passphrase of the keys from this file (mode 0600) instead of the terminal
+    /// Read the key passphrase from this file (mode 0600) instead of prompting
     #[arg(long, value_name = "FILE", help_heading = "Keys")]
     pub passphrase_file: Option<PathBuf>,
 }
 
-/// Who acts.
+/// The user that a command runs as.
 #[derive(Clone, Debug, clap::Args)]
 pub struct UserArguments {
-    /// Whose keys are used [default: the only ones on this machine for this cluster]
+    /// User to act as [default: the only user with local keys for this cluster]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     #[command(flatten)]
@@ -44,7 +44,7 @@ impl KeyArguments {
         self.store.open()
     }
 
-    /// Returns the passphrase of `name`'s keys: from the file, else typed at the terminal.
+    /// Reads the passphrase for `name` from the passphrase file, or prompts for it.
     pub fn passphrase(&self, name: &str) -> Result<Passphrase, SecretsError> {
         if let Some(path) = &self.passphrase_file {
             return read_secret(path).map(Passphrase);
@@ -53,7 +53,7 @@ impl KeyArguments {
         typed.map(Passphrase).map_err(|_| SecretsError::NeedsPassphrase { name: name.to_owned() })
     }
 
-    /// Returns a passphrase for new keys. At a terminal it must be typed twice.
+    /// Reads a passphrase for new keys, with confirmation when prompting.
     pub fn new_passphrase(&self, name: &str) -> Result<Passphrase, CommandError> {
         let passphrase = self.passphrase(name)?;
         if passphrase.0.is_empty() {
@@ -77,13 +77,13 @@ impl KeyArguments {
         self.of(target.open(deadline)?, user).await
     }
 
-    /// Like [`KeyArguments::open`], for a cluster that is open already.
+    /// Like [`KeyArguments::open`], with an existing cluster client.
     pub async fn of(&self, cluster: Cluster, user: Option<&str>) -> Result<Person, CommandError> {
         let about = identity_of(&cluster).await?;
         let ask = |name: &str| self.passphrase(name);
         let store = self.store()?;
         let person = Person::open(cluster, about, &store, user, &ask).await?;
-        // The cluster may have other nodes than last time. If that cannot be kept, the command works all the same.
+        // Refresh the saved node addresses, which may have changed. A failure is not fatal.
         if let Err(error) = store.remember(&person.cluster, &person.about) {
             log::warn!("the addresses of the cluster are not kept: {error}");
         }
@@ -92,19 +92,19 @@ impl KeyArguments {
 }
 
 impl UserArguments {
-    /// Loads the keys without a call to the cluster.
+    /// Loads the keys without contacting the cluster.
     pub fn load(&self, cluster: ClusterId) -> Result<Identity, CommandError> {
         let ask = |name: &str| self.keys.passphrase(name);
         Ok(keys_of(&self.keys.store()?, cluster, self.user.as_deref(), &ask)?)
     }
 
-    /// Asks the cluster for its identity, and opens the user's keys for it.
+    /// Fetches the cluster's identity and opens a session with the user's keys.
     pub async fn open(&self, target: &TargetArguments, deadline: Option<Duration>) -> Result<Person, CommandError> {
         self.keys.open(self.user.as_deref(), target, deadline).await
     }
 }
 
-/// Asks the cluster for its identity. Warns if the two clocks differ much: nodes reject signatures whose time is far off.
+/// Fetches the cluster's identity. Warns about large clock skew, which makes nodes reject signatures.
 pub async fn identity_of(cluster: &Cluster) -> Result<ClusterIdentity, CommandError> {
     let about = cluster.identity().await?;
     let off_ms = about.now.0.abs_diff(unix_millis());

@@ -1,4 +1,4 @@
-//! What `encrypt` and `label` share: they read a picture, send it and write the result.
+//! Shared code for `encrypt` and `label`: submits an image job and writes the result.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ use crate::support::exit::{CommandError, Exit};
 use crate::support::files::remark_on_name;
 use crate::support::output::size;
 
-/// After this time the user learns why the command still waits.
+/// Delay before a notice explains why the command is still waiting.
 const SLOW: Duration = Duration::from_secs(3);
 
-/// The flag of all commands that write files.
+/// Flag shared by all commands that write files.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Force {
-    /// Replace an output file that exists; without this none is ever overwritten
+    /// Overwrite existing output files
     #[arg(long)]
     pub force: bool,
 }
@@ -35,8 +35,8 @@ impl From<Force> for Existing {
     }
 }
 
-/// Refuses `-o json` and `-o table` where `-o` names an output file. With other commands they are formats, and a mistaken one must not cost
-/// a view.
+/// Rejects `-o json` and `-o table` where `-o` is an output file. In other commands `-o` selects the format, and mixing
+/// them up must not cost a view.
 pub fn refuse_format_as_file(output: &Path) -> Result<(), CommandError> {
     let is_format = |form: &&str| output.as_os_str().eq_ignore_ascii_case(form);
     match ["json", "table"].into_iter().find(is_format) {
@@ -51,17 +51,17 @@ pub fn refuse_format_as_file(output: &Path) -> Result<(), CommandError> {
     }
 }
 
-/// The error for `-o` with one file for several pictures.
+/// Returns the error for a single `-o` file with multiple input images.
 pub fn one_file_for_several(file: &Path, pictures: usize, directory: &str) -> CommandError {
     let (file, pictures) = (file.display(), count(pictures as u64, "picture", "pictures"));
     let text = format!("-o names one file, {file}, for {pictures}: name a directory, as in -o {directory}");
     CommandError::new(Exit::Usage, text)
 }
 
-/// The flags of commands that write one image.
+/// Flags for commands that write one image.
 #[derive(Clone, Debug, clap::Args)]
 pub struct OutputArguments {
-    /// Where the result goes: a file, a directory, or `-` for stdout
+    /// Output file or directory, or `-` for stdout
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
@@ -69,7 +69,7 @@ pub struct OutputArguments {
 }
 
 impl OutputArguments {
-    /// Returns the output, which is checked before any work is done.
+    /// Returns the output sink, validated before any work starts.
     pub fn sink(&self, default: &Path) -> Result<Sink, CommandError> {
         let existing = Existing::from(self.force);
         match &self.output {
@@ -83,21 +83,21 @@ impl OutputArguments {
     }
 }
 
-/// The flags of commands that send requests.
+/// Flags for commands that send requests.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DeadlineArguments {
-    /// Give up after this time, all attempts of a request included
+    /// Total timeout per request, including retries
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     pub deadline: Duration,
 }
 
-/// How a sealed image is written, on the command line.
+/// Encoding of an encrypted image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum FormArgument {
-    /// About 1.04 times the original
+    /// About 1.04 times the original size
     #[default]
     Compact,
-    /// Twice the original, several times as fast
+    /// Twice the original size, but several times faster
     Stored,
 }
 
@@ -110,11 +110,11 @@ impl From<FormArgument> for SealForm {
     }
 }
 
-/// Runs `work`. If it takes longer than `SLOW`, prints once that there is no answer yet, with the state of the cluster as a possible
-/// reason.
+/// Runs `work`. If it takes longer than `SLOW`, prints a one-time notice with the cluster's state.
 pub async fn with_slow_notice<T>(cluster: &Cluster, work: impl Future<Output = T>) -> T {
     tokio::select! {
-        // Poll `work` first. It may have blocked the thread, as reading a file does, and that must not look like a silent cluster.
+        // Poll `work` first: it may have blocked the thread, e.g. on a file read, which must not be reported as an
+        // unresponsive cluster.
         biased;
         done = work => done,
         never = print_if_slow(cluster) => match never {},
@@ -137,22 +137,21 @@ async fn print_if_slow(cluster: &Cluster) -> Infallible {
     std::future::pending().await
 }
 
-/// The picture's file name, which is kept inside the seal.
+/// Returns the file name that is stored inside the sealed image.
 pub fn file_name(input: &Path) -> String {
     input.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned())
 }
 
-/// A picture that was locked or labelled.
+/// A sealed or labeled image that has been written to its destination.
 pub struct Finished {
-    /// The locked or labelled file.
+    /// Contents of the output file.
     pub image: Bytes,
-    /// Where the file was written.
     pub place: Sink,
-    /// The line that tells the user about it.
+    /// Status line for the user.
     pub line: String,
 }
 
-/// Sends the picture that was read from `input`, and writes the result.
+/// Submits the image read from `input` as a job and writes the result.
 pub async fn send(
     input: &Path,
     image: Bytes,
@@ -168,7 +167,7 @@ pub async fn send(
     finish(done, input, &before, answer, now().since(start), sink)
 }
 
-/// Writes the result, and returns it with the line that tells the user about it.
+/// Writes a job's output and returns it with a status line.
 pub fn finish(
     done: &str,
     input: &Path,

@@ -6,10 +6,10 @@ use image_cloud_client::keystore::KeyStore;
 
 use crate::support::exit::{CommandError, Exit};
 
-/// Where keys are, and what is kept beside them.
+/// The location of the key store.
 #[derive(Clone, Debug, clap::Args)]
 pub struct StoreArguments {
-    /// The directory of your keys [default: image-cloud in $XDG_DATA_HOME, else ~/.local/share/image-cloud]
+    /// Key directory [default: $XDG_DATA_HOME/image-cloud, or ~/.local/share/image-cloud]
     #[arg(long, env = "CLOUD_KEYS", value_name = "DIR", help_heading = "Keys")]
     pub keys: Option<PathBuf>,
 }

@@ -15,7 +15,7 @@ use image_cloud_base::units::format;
 
 use crate::support::exit::{CommandError, Exit};
 
-/// Writes a line to stdout. If the reader has closed the pipe, the program ends without a message.
+/// Writes a line to stdout. On a broken pipe, the command exits silently.
 pub fn print_line(text: &str) -> Result<(), CommandError> {
     print_bytes(format!("{text}\n").as_bytes())
 }
@@ -29,26 +29,26 @@ pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
     })
 }
 
-/// Returns the value as one line of JSON.
+/// Serializes a value as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> Result<String, CommandError> {
     serde_json::to_string(value)
         .map_err(|error| CommandError::new(Exit::Failed, format!("the result is no JSON: {error}")))
 }
 
-/// How much room the terminal has for a table.
+/// Table layout, chosen by terminal width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
-    /// The whole table fits.
+    /// The full table fits.
     Enough,
-    /// The terminal is too narrow for all: use short words and short ids.
+    /// The terminal is narrow: abbreviate text and IDs.
     Little,
 }
 
 impl Room {
-    /// How many digits of an id are shown on a narrow terminal. They are enough to name a picture.
+    /// Length of an abbreviated ID. Long enough to identify an image.
     const DIGITS: usize = 12;
 
-    /// Returns the id, shortened if there is little room.
+    /// Formats an ID, abbreviating it in the compact layout.
     pub fn id(self, id: impl ToString) -> String {
         let mut id = id.to_string();
         if self == Room::Little {
@@ -58,13 +58,13 @@ impl Room {
     }
 }
 
-/// Prints a table that fits the terminal. Pipes and files get the whole table.
+/// Prints a table that fits the terminal. Redirected output gets the full table.
 pub fn print_table(table: impl Fn(Room) -> Table, optional_columns: &[usize]) -> Result<(), CommandError> {
     print_line(&fitting(table, optional_columns, terminal_width()).to_string())
 }
 
-/// Returns a table that is at most `width` wide. A table that is too wide is built again with [`Room::Little`]. Then it loses the
-/// columns in `optional_columns`, in this order, until it fits. As a last resort its cells are wrapped.
+/// Builds a table at most `width` columns wide. If the full table is too wide, it is rebuilt with [`Room::Little`],
+/// then `optional_columns` are hidden in order until it fits. As a last resort, cells are wrapped.
 pub fn fitting(table: impl Fn(Room) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
     let is_too_wide = |table: &Table, width: u16| {
         // The first line is a border.
@@ -87,7 +87,7 @@ pub fn fitting(table: impl Fn(Room) -> Table, optional_columns: &[usize], width:
     table
 }
 
-/// Prints named values: one row each, or one JSON object.
+/// Prints a struct's fields as one row each, or as one JSON object.
 pub fn print_values(values: &impl Serialize, format: Format) -> Result<(), CommandError> {
     if format == Format::Json {
         return print_line(&json_line(values)?);
@@ -98,7 +98,7 @@ pub fn print_values(values: &impl Serialize, format: Format) -> Result<(), Comma
 }
 
 fn table_of_values(values: &Value, room: Room) -> Table {
-    // No number has 32 digits, so a text of this length is an id.
+    // No number has 32 digits, so a hex string this long must be an ID.
     let is_id = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let mut table = new_table();
     if let Value::Object(fields) = values {
@@ -121,7 +121,7 @@ fn text_of(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// Returns an empty table. Its cells have colours only on a terminal, and not if `NO_COLOR` is set.
+/// Returns an empty table. Color is enabled only on a terminal and when `NO_COLOR` is not set.
 pub fn new_table() -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
@@ -132,12 +132,12 @@ pub fn new_table() -> Table {
     table
 }
 
-/// Formats the size of a file: see [`words::size`].
+/// Formats a file size; see [`words::size`].
 pub fn size(bytes: usize) -> String {
     format::size(bytes as u64)
 }
 
-/// Formats a date: see [`time::local_date`].
+/// Formats a timestamp in local time; see [`time::local_date`].
 pub fn date(date: Date) -> String {
     time::local_date(date.0)
 }

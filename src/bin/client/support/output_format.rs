@@ -1,11 +1,11 @@
 //! The output format that `-o` selects.
 
-/// The form of data on stdout.
+/// Output format for stdout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable table
     #[default]
     Table,
-    /// For programs.
+    /// Machine-readable JSON
     Json,
 }

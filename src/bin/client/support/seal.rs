@@ -1,4 +1,4 @@
-//! What `client encrypt` and `client share` have in common: they lock pictures for an owner, and for the readers whom the owner names.
+//! Shared code for `client encrypt` and `client share`: seals images for an owner and a set of recipients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf, absolute};
@@ -23,7 +23,7 @@ use crate::support::image_job::{
 };
 use crate::support::output::{date, size};
 
-/// The readers of a picture, each with the number of views.
+/// The recipients of an image, each with a view quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Readers(Vec<(String, u64)>);
 
@@ -31,7 +31,7 @@ pub fn readers(text: &str) -> Result<Readers, String> {
     parse_rights(text).map(Readers)
 }
 
-/// Joins the lists of all `--to` flags.
+/// Merges the lists from all `--to` flags.
 pub fn all_of(lists: &[Readers]) -> Result<Vec<(String, u64)>, CommandError> {
     if lists.is_empty() {
         return Ok(Vec::new());
@@ -40,8 +40,8 @@ pub fn all_of(lists: &[Readers]) -> Result<Vec<(String, u64)>, CommandError> {
     parse_rights(&readers.collect::<Vec<_>>().join(",")).map_err(|wrong| CommandError::new(Exit::Usage, wrong))
 }
 
-/// Returns each picture with the place of its locked file. Without `--output` the file goes to the directory that `by_default` returns for
-/// the picture.
+/// Pairs each input with the destination of its sealed file. Without `--output`, the file goes in the directory that
+/// `by_default` returns for the input.
 pub fn places(
     inputs: &[PathBuf],
     output: &OutputArguments,
@@ -59,7 +59,7 @@ pub fn places(
             }
         }
     };
-    // Pictures from two directories may have the same name, so the second one gets a number.
+    // Inputs from different directories may share a name, so duplicates get a numeric suffix.
     let mut taken = BTreeSet::new();
     let place = |input: &PathBuf| {
         let name = directory.map_or_else(|| by_default(input), PathBuf::as_path).join(locked_name(input));
@@ -69,7 +69,7 @@ pub fn places(
     Ok(inputs.iter().map(place).collect())
 }
 
-/// Reads each picture and passes it to `work`, which returns the line to print.
+/// Reads each image and passes it to `work`, which returns the line to print.
 pub async fn each_picture(
     places: &[(PathBuf, Sink)],
     read: impl Fn(&Path) -> Result<Bytes, CommandError>,
@@ -80,7 +80,7 @@ pub async fn each_picture(
         let picture = read(input)?;
         let damage = image_cloud_image::damage(&picture);
         let line = work(input, picture, sink).await?;
-        // Warn about a damaged picture: the user may have a better copy.
+        // Warn if the image is corrupt: the user may have a better copy.
         Ok::<_, CommandError>(
             damage.map_or_else(|| line.clone(), |damage| format!("{line}\nwarning: {damage}; it was locked as it is")),
         )
@@ -92,7 +92,7 @@ pub async fn each_picture(
     each(places, "locked", async |place| one(place).await.map_err(|error| error.about(&place.0))).await
 }
 
-/// Where an image is encrypted.
+/// Where an image is sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encryption {
     /// On this machine. No node receives the plaintext.
@@ -101,11 +101,11 @@ pub enum Encryption {
     Cluster,
 }
 
-/// The owner of the pictures, and the others who may open them.
+/// Seals images on behalf of their owner for a fixed set of recipients.
 pub struct Owner {
     pub person: Arc<Person>,
     pub sharing: Sharing,
-    /// `sharing.to` by user id: the number of views of each reader.
+    /// View quota per recipient: `sharing.to` keyed by user ID.
     pub readers: BTreeMap<UserId, u64>,
     signer: Arc<Signer>,
     encryption: Encryption,
@@ -132,7 +132,7 @@ impl Owner {
         Ok(Owner { person, sharing, readers, signer, encryption, limits })
     }
 
-    /// Locks a picture and writes the locked file.
+    /// Seals an image and writes the sealed file.
     pub async fn lock(&self, input: &Path, picture: Bytes, sink: &Sink) -> Result<Finished, CommandError> {
         let Owner { person, sharing, readers, signer, encryption, limits } = self;
         let (name, before, start) = (file_name(input), size(picture.len()), now());
@@ -147,7 +147,7 @@ impl Owner {
         finish("locked", input, &before, answer, now().since(start), sink)
     }
 
-    /// Records the locked picture on this machine, so that commands find it by its id.
+    /// Adds the sealed image to the local catalog so that commands can find it by ID.
     pub fn keep(&self, input: &Path, original: &[u8], locked: &Finished) -> Result<SealedFile, CommandError> {
         let file = SealedFile::of(locked.image.clone(), self.limits.clone())?;
         let place = locked.place.file().and_then(|path| absolute(path).ok());

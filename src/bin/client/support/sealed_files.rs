@@ -1,4 +1,4 @@
-//! Finds the pictures that a command names: locked files, directories with them, or ids of pictures that were locked on this machine.
+//! Resolves image arguments: sealed files, directories of sealed files, or IDs of images sealed on this machine.
 
 use std::path::{Path, PathBuf};
 use std::slice;
@@ -14,38 +14,39 @@ use crate::support::identity::KeyArguments;
 use crate::support::keystore::StoreArguments;
 use crate::support::target::TargetArguments;
 
-/// The shortest beginning of an id that is accepted. A shorter name is taken for a mistyped file name.
+/// Minimum length of an ID prefix. A shorter argument is treated as a mistyped file name.
 const MIN_ID_DIGITS: usize = 4;
 
-/// The locked pictures that a command is about.
+/// The encrypted images that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImagesArgument {
-    /// Locked pictures, their originals, or the beginnings of their ids; of a directory, all locked pictures in it
+    /// Encrypted images, their originals, ID prefixes, or directories of encrypted images
     #[arg(value_name = "IMAGE", required = true)]
     images: Vec<PathBuf>,
 }
 
 impl ImagesArgument {
-    /// The pictures, at least one.
+    /// Returns the image paths. Never empty.
     pub fn paths(&self) -> Result<Vec<PathBuf>, CommandError> {
         files::locked(&self.images)
     }
 }
 
-/// The locked pictures that a command is about, and the user whom it concerns.
+/// The encrypted images and the user that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImagesAndUserArgument {
-    /// Locked pictures, their originals, or the beginnings of their ids; of a directory, all locked pictures in it
+    /// Encrypted images, their originals, ID prefixes, or directories of encrypted images
     #[arg(value_name = "IMAGE")]
     image: PathBuf,
-    /// Name or id of the user, or whom a link is for: the last word, behind all pictures
-    // It also takes the other pictures. As an argument of its own it would take the picture before a flag, as in `a.png --views 1 bob`.
+    /// User name, user ID or share link name; must come after all images
+    // Also collects the remaining images. As a separate argument, the user would match an image that precedes a flag,
+    // e.g. in `a.png --views 1 bob`.
     #[arg(value_name = "USER", required = true)]
     others_and_user: Vec<PathBuf>,
 }
 
 impl ImagesAndUserArgument {
-    /// The pictures, at least one, and the user.
+    /// Returns the image paths (never empty) and the user.
     pub fn parts(&self) -> Result<(Vec<PathBuf>, String), CommandError> {
         let (user, others) = self.others_and_user.split_last().expect("clap refuses a command line without a user");
         let images = [slice::from_ref(&self.image), others].concat();
@@ -53,7 +54,8 @@ impl ImagesAndUserArgument {
     }
 }
 
-/// Finds a picture for commands that only concern rights. For an id they need no file: the header was kept on this machine.
+/// Resolves an image for commands that only deal with rights. An ID needs no file because the catalog stores the
+/// header.
 pub fn find(named: &Path, keys: &KeyArguments, target: &TargetArguments) -> Result<SealedFile, CommandError> {
     let limits = target.limits();
     let Some(kept) = find_record(named, &keys.store)? else { return read(named, limits) };
@@ -63,7 +65,7 @@ pub fn find(named: &Path, keys: &KeyArguments, target: &TargetArguments) -> Resu
     })
 }
 
-/// Finds a picture for commands that open it. An id stands for the file that was written when the picture was locked.
+/// Resolves an image for commands that unseal it. An ID refers to the file written when the image was sealed.
 pub fn find_whole(named: &Path, keys: &KeyArguments, target: &TargetArguments) -> Result<SealedFile, CommandError> {
     match find_record(named, &keys.store)? {
         Some(kept) => read_locked_file(kept, &target.limits()),
@@ -71,7 +73,7 @@ pub fn find_whole(named: &Path, keys: &KeyArguments, target: &TargetArguments) -
     }
 }
 
-/// Like [`find_whole`], but returns the bytes of any picture file, locked or not.
+/// Like [`find_whole`], but returns the bytes of any image file, sealed or not.
 pub fn file(named: &Path, store: &StoreArguments, target: &TargetArguments) -> Result<Bytes, CommandError> {
     match find_record(named, store)? {
         Some(kept) => Ok(read_locked_file(kept, &target.limits())?.bytes),
@@ -79,7 +81,7 @@ pub fn file(named: &Path, store: &StoreArguments, target: &TargetArguments) -> R
     }
 }
 
-/// Reads the file that was written when the picture was locked, if it is still there.
+/// Reads the sealed file that a catalog entry points to, if it still exists.
 pub fn read_locked_file(kept: KeptPicture, limits: &Limits) -> Result<SealedFile, CommandError> {
     let found = kept.file.as_ref().and_then(|path| read(path, limits.clone()).ok());
     found.filter(|file| file.image == kept.image).ok_or_else(|| {
@@ -93,12 +95,12 @@ fn read(path: &Path, limits: Limits) -> Result<SealedFile, CommandError> {
     Ok(SealedFile::of(files::read(path, &limits)?, limits)?)
 }
 
-/// Finds the record of a picture by the beginning of its id. `None` if `named` is a file name.
+/// Looks up a catalog entry by ID prefix. Returns `None` if `named` is a file name.
 fn find_record(named: &Path, store: &StoreArguments) -> Result<Option<KeptPicture>, CommandError> {
     let is_id = |text: &&str| text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let Some(beginning) = named.to_str().filter(is_id).filter(|_| !named.exists()) else { return Ok(None) };
     let mut found = store.open()?.pictures(&beginning.to_lowercase())?;
-    // Several users of this machine may have a record of the same picture.
+    // Multiple local users may have an entry for the same image.
     found.sort_by_key(|kept| kept.image);
     found.dedup_by_key(|kept| kept.image);
     match found.len() {

@@ -8,24 +8,25 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::support::exit::{CommandError, Exit};
 
-/// How long a command may clean up after a signal.
+/// Grace period for cleanup after a signal.
 pub const TIME_TO_END: Duration = Duration::from_millis(300);
 
-/// How long `client serve` may take after a signal, once [`IS_SERVING`] is set: it must also tell the cluster that it ends.
+/// Grace period for `client serve` once [`IS_SERVING`] is set. It is longer because the command must deregister from
+/// the cluster.
 pub const TIME_TO_LEAVE: Duration = Duration::from_secs(5);
 
-/// Whether the cluster knows that `client serve` hands out pictures here.
+/// Whether `client serve` is currently registered with the cluster.
 pub static IS_SERVING: AtomicBool = AtomicBool::new(false);
 
-/// Ends the program if a signal has not ended it in time. A command that blocks its thread cannot react to signals: it may be asking for a
-/// passphrase, or writing to a pipe that nobody reads.
+/// Exits the process if it is still running when the grace period after a signal expires. A command that blocks its
+/// thread, e.g. on a passphrase prompt or a full pipe, cannot handle signals.
 pub async fn end_if_blocked(mut interrupt: Signal, mut terminate: Signal) {
     let exit = tokio::select! {
         _ = interrupt.recv() => Exit::Interrupted,
         _ = terminate.recv() => Exit::Terminated,
     };
     tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { TIME_TO_LEAVE } else { TIME_TO_END }).await;
-    // The passphrase prompt may have turned the echo off.
+    // The passphrase prompt may have disabled terminal echo.
     turn_echo_on();
     std::process::exit(exit as i32);
 }
@@ -34,7 +35,7 @@ fn turn_echo_on() {
     let Ok(terminal) = std::fs::File::open("/dev/tty") else { return };
     if let Ok(mut settings) = tcgetattr(&terminal) {
         settings.local_modes |= LocalModes::ECHO;
-        // Best effort: without a terminal there is no echo.
+        // Best effort: there is nothing to restore without a terminal.
         let _ = tcsetattr(&terminal, OptionalActions::Now, &settings);
     }
 }

@@ -1,5 +1,6 @@
-//! Finds the cluster to call: `--nodes`, else CLOUD_NODES, else the cluster that `cloud-node up` runs here, else the configuration file,
-//! else 127.0.0.1:8001 to 8003 if a node runs there, else the cluster that this machine has joined.
+//! Resolves the target cluster. In order of precedence: `--nodes`, CLOUD_NODES, the cluster started here by
+//! `cloud-node up`, the configuration file, 127.0.0.1:8001 to 8003 if a node is running there, and the cluster this
+//! machine has joined.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ use crate::support::keystore::StoreArguments;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TargetArguments {
-    /// The nodes, with commas between them, as in 10.0.0.1:8001,10.0.0.2:8001; port 8001 may be left out
+    /// Comma-separated node addresses, e.g. 10.0.0.1:8001,10.0.0.2:8001; the port defaults to 8001
     #[arg(
         long,
         global = true,
@@ -28,22 +29,23 @@ pub struct TargetArguments {
         help_heading = "Cluster"
     )]
     pub nodes: Vec<String>,
-    /// Take the nodes from this file [default: config/cluster.toml or cluster.toml here, or the cluster that `cloud-node up` made here, else 127.0.0.1:8001 to 8003, else the cluster that you have joined]
+    /// Configuration file listing the nodes [default: config/cluster.toml or ./cluster.toml, or the cluster created
+    /// here by `cloud-node up`, then 127.0.0.1:8001 to 8003, then the cluster you joined]
     #[arg(long, global = true, env = "CLOUD_CONFIG", value_name = "FILE", help_heading = "Cluster")]
     pub config: Option<PathBuf>,
-    /// The certificate of the cluster's authority, for nodes with TLS [default: ca.pem beside the admin token]
+    /// CA certificate for nodes that use TLS [default: ca.pem next to the admin token]
     #[arg(long, global = true, env = "CLOUD_CA", value_name = "FILE", help_heading = "Cluster")]
     pub ca: Option<PathBuf>,
-    /// The file of the cluster's admin token [default: admin.token in the secrets of the configuration, as in data/cluster]
+    /// Admin token file [default: admin.token in the configured secrets directory, e.g. data/cluster]
     #[arg(long, global = true, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub admin_token_file: Option<PathBuf>,
-    /// The directory of keys that the command names, beside which joined clusters are remembered.
+    /// Key directory passed to the command. Joined clusters are recorded next to the keys.
     #[arg(skip)]
     pub keys: Option<PathBuf>,
 }
 
 impl TargetArguments {
-    /// Creates the client; no request is sent yet.
+    /// Creates the client without sending a request.
     pub fn open(&self, request_deadline: Option<Duration>) -> Result<Cluster, CommandError> {
         let mut settings = self.settings()?;
         if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
@@ -58,7 +60,7 @@ impl TargetArguments {
         Ok(Cluster::new(settings)?)
     }
 
-    /// Returns the addresses of the nodes, and the credentials for them.
+    /// Returns the node addresses and credentials.
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
         let mut credentials = self.credentials()?;
         let mut nodes;
@@ -78,7 +80,8 @@ impl TargetArguments {
                 }
             }
         }
-        // A configuration says which addresses use TLS. Addresses in `--nodes` may have no scheme, so it must be found out.
+        // The configuration specifies which addresses use TLS. Addresses from `--nodes` may lack a scheme, which must
+        // then be probed.
         let may_lack_scheme = !self.nodes.is_empty() && !self.nodes.iter().any(|text| text.contains("://"));
         if may_lack_scheme && !credentials.authorities.is_empty() {
             find_scheme(&mut nodes);
@@ -87,8 +90,8 @@ impl TargetArguments {
         Ok(ClientSettings { credentials, answer_limit, ..ClientSettings::new(nodes, rand::random()) })
     }
 
-    /// Returns the cluster that this machine has joined, if no cluster of this machine is meant: none is configured or has data here, and none
-    /// runs at the usual addresses. There are several if they have the same address.
+    /// Returns the cluster this machine has joined, unless a local cluster is configured, has data here or is running
+    /// at the default addresses. Returns multiple clusters only if they share an address.
     fn joined_cluster(&self, Chosen { config, file }: &Chosen) -> Result<Vec<JoinedCluster>, CommandError> {
         let is_elsewhere = config.nodes.iter().any(|node| !node.http.is_loopback());
         if file.is_some() || is_elsewhere || config.secrets_directory().exists() {
@@ -114,8 +117,8 @@ impl TargetArguments {
         })
     }
 
-    /// Adds what this machine knows of the cluster to which these addresses belong: its authority, and its other nodes if the named ones are
-    /// away. At an unknown address there may be a joined cluster that has moved.
+    /// Merges in the recorded details of the joined cluster that owns these addresses: its CA and, if the given nodes
+    /// are unreachable, its other nodes. An unknown address may belong to a joined cluster that has moved.
     fn add_joined(
         &self,
         nodes: &mut Vec<NodeAddress>,
@@ -140,13 +143,13 @@ impl TargetArguments {
         Ok(())
     }
 
-    /// Trusts the authorities of these clusters, unless `--ca` names another.
+    /// Trusts the CAs of these clusters, unless `--ca` is set.
     fn trust(&self, clusters: &[JoinedCluster], credentials: &mut ClientCredentials) {
         let authorities: Vec<_> = clusters.iter().flat_map(JoinedCluster::authorities).collect();
         if self.ca.is_some() || credentials.authorities.iter().any(|known| authorities.contains(known)) {
             return;
         }
-        // The credentials that were found here are those of another cluster, which must not see its token.
+        // The local credentials belong to a different cluster, whose token must not be sent to this one.
         *credentials = ClientCredentials {
             authorities,
             token: credentials.token.take().filter(|_| self.admin_token_file.is_some()),
@@ -154,12 +157,13 @@ impl TargetArguments {
         };
     }
 
-    /// The clusters that this machine has joined.
+    /// Returns the clusters this machine has joined.
     fn joined(&self) -> Result<Vec<JoinedCluster>, CommandError> {
         self.keys()?.map_or(Ok(Vec::new()), |keys| Ok(keys.clusters()?))
     }
 
-    /// The keys on this machine, beside which the joined clusters are remembered. None before the first keys, and without a home directory.
+    /// Opens the local key store, which also records joined clusters. Returns `None` if it does not exist yet or there
+    /// is no home directory.
     fn keys(&self) -> Result<Option<KeyStore>, CommandError> {
         let named =
             || std::env::var_os("CLOUD_KEYS").filter(|path| !path.is_empty()).map(|path| from_home(path.into()));
@@ -174,20 +178,20 @@ impl TargetArguments {
         self.nodes.iter().any(|text| !text.trim().is_empty())
     }
 
-    /// The limits for pictures on this machine: the configured ones, or the defaults if the configuration is missing or broken.
+    /// Returns the configured image limits, or the defaults if the configuration is missing or invalid.
     pub fn limits(&self) -> Limits {
         let limits = ClusterConfig::load(self.config.as_deref()).unwrap_or_default().limits;
         Limits::configured(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
     }
 
-    /// Finds the credentials. With `--nodes` no configuration is needed, so a broken one is ignored.
+    /// Loads the credentials. An invalid configuration is ignored because `--nodes` does not need one.
     pub fn credentials(&self) -> Result<ClientCredentials, CommandError> {
         let config = ClusterConfig::load(self.config.as_deref()).unwrap_or_default();
         Ok(ClientCredentials::found(&config, self.admin_token_file.as_deref(), self.ca.as_deref())?)
     }
 }
 
-/// The nodes of these clusters, each once.
+/// Returns the nodes of these clusters without duplicates.
 fn nodes_of(clusters: &[JoinedCluster]) -> Vec<NodeAddress> {
     let urls: BTreeSet<&String> = clusters.iter().flat_map(|cluster| &cluster.nodes).collect();
     urls.into_iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
@@ -217,7 +221,7 @@ mod tests {
         assert_eq!(from(&["nonsense::"]).unwrap_err().exit, Exit::Usage);
     }
 
-    /// The client may send, read and open whatever the nodes of its configuration may seal.
+    /// The client must be able to send, read and unseal any image that the configured nodes can seal.
     #[test]
     fn the_limits_are_those_of_the_configuration() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The admin token: whoever shows it may administer the cluster.
+//! The admin token: a bearer token that authorizes cluster administration.
 
 use std::fmt;
 use std::path::Path;
@@ -6,11 +6,11 @@ use std::path::Path;
 use super::SecretsError;
 use super::files::{self, SecretDirectory};
 
-/// The file of the admin token.
+/// File name of the admin token.
 pub const ADMIN_TOKEN_FILE: &str = "admin.token";
 const DIGITS: usize = 64;
 
-/// An admin token. It is never printed.
+/// An admin token. Redacted in `Debug` output.
 #[derive(Clone)]
 pub struct AdminToken(String);
 
@@ -21,51 +21,51 @@ impl fmt::Debug for AdminToken {
 }
 
 impl AdminToken {
-    /// Makes a random token.
+    /// Generates a random token.
     ///
     /// # Errors
-    /// The system has no random bytes.
+    /// Fails if the system RNG is unavailable.
     pub fn fresh() -> Result<AdminToken, SecretsError> {
         Ok(AdminToken(files::hex(&files::random::<{ DIGITS / 2 }>()?)))
     }
 
-    /// Replaces the token in a directory of secrets.
+    /// Replaces the token in a secrets directory with a new one.
     ///
     /// # Errors
-    /// There are no secrets, or the system refuses.
+    /// Fails if the directory has no token, or on an I/O error.
     pub fn renew(directory: &Path) -> Result<(), SecretsError> {
         let directory = SecretDirectory::open(directory)?;
         directory.existing(ADMIN_TOKEN_FILE)?;
         directory.write(ADMIN_TOKEN_FILE, &AdminToken::fresh()?.line())
     }
 
-    /// Reads a file of mode 0600.
+    /// Reads a token from a file with mode 0600.
     ///
     /// # Errors
-    /// A file that is missing, too open or not a token.
+    /// Fails if the file is missing, too permissive or malformed.
     pub fn read(path: &Path) -> Result<AdminToken, SecretsError> {
         parse(&files::read(path)?).ok_or_else(|| SecretsError::NotAToken { path: path.to_owned() })
     }
 
-    /// The token for whoever may only look, as Prometheus does. It follows from this one, so nobody has to store it, and a new admin token
-    /// ends it.
+    /// Derives the read-only token used by monitoring clients such as Prometheus. It needs no storage, and renewing the
+    /// admin token invalidates it.
     #[must_use]
     pub fn for_looking(&self) -> AdminToken {
         AdminToken(files::hex(&blake3::derive_key("image-cloud 2026 look-only token v1", self.0.as_bytes())))
     }
 
-    /// The text for an `Authorization: Bearer` header.
+    /// Returns the value for an `Authorization: Bearer` header.
     pub fn secret(&self) -> &str {
         &self.0
     }
 
-    /// Whether `shown` is this token. It compares hashes, which BLAKE3 does in constant time, so the time that it takes does not tell where
-    /// the texts differ.
+    /// Returns whether `shown` equals this token. Compares BLAKE3 hashes, whose equality is constant-time, to avoid a
+    /// timing side channel.
     pub fn is(&self, shown: &str) -> bool {
         blake3::hash(shown.as_bytes()) == blake3::hash(self.0.as_bytes())
     }
 
-    /// The content of its file: one line, so that a shell can put it into a header.
+    /// Formats the token as a single line, so that a shell can substitute the file into a header.
     pub(super) fn line(&self) -> String {
         format!("{}\n", self.0)
     }

@@ -1,4 +1,4 @@
-//! Secrets for a cluster of several machines: one bundle for each node, and one for the operator.
+//! Secret bundles for multi-machine clusters: one per node, plus one for the operator.
 
 use std::path::{Path, PathBuf};
 
@@ -11,37 +11,38 @@ use crate::id::NodeId;
 
 const OPERATOR: &str = "operator";
 
-/// What [`make`] is to do.
+/// The operation that [`make`] performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occasion {
-    /// Makes the secrets of a new cluster.
+    /// Generates the secrets for a new cluster.
     Create,
-    /// Makes new certificates, also for nodes that were added. Cluster key, authority and admin token stay.
+    /// Reissues all node certificates, including those of newly added nodes. Preserves the cluster key, CA and admin
+    /// token.
     Renew,
-    /// Makes the bundle of one more node, or of a machine that takes the place of another. Like [`Occasion::Renew`], but the other bundles
-    /// are not touched.
+    /// Generates the bundle for an additional or replacement node. Like [`Occasion::Renew`], but leaves the other
+    /// bundles unchanged.
     Add,
 }
 
-/// The directories that [`make`] has written.
+/// The directories written by [`make`].
 #[derive(Clone, Debug)]
 pub struct Bundles {
-    /// The operator's directory, the only one with the authority's key.
+    /// The operator's directory. Only this directory contains the CA key.
     pub operator: PathBuf,
-    /// The directory of each node.
+    /// Each node's bundle directory.
     pub nodes: Vec<(NodeId, PathBuf)>,
-    /// Until when the certificates of the nodes are valid, in seconds since 1970.
+    /// Expiry time of the node certificates, in Unix seconds.
     pub valid_until_s: u64,
 }
 
-/// Makes one bundle for each of `nodes` in `out`, and the operator's; modes 0700 and 0600.
+/// Writes the operator's bundle and one bundle per node to `out`, with modes 0700 and 0600.
 ///
 /// # Errors
-/// There is a cluster already, or none to renew, or the system refused.
+/// Fails when creating over an existing cluster, when renewing a nonexistent one, or on an I/O error.
 pub fn make(out: &Path, nodes: &[ConfiguredNode], occasion: Occasion) -> Result<Bundles, SecretsError> {
     let path = out.join(OPERATOR);
     let operator = match occasion {
-        // In a container this directory may be a new volume, which exists already and is empty.
+        // Allow an existing empty directory, such as a new container volume.
         Occasion::Create if path.exists() && !SecretDirectory::open(&path)?.names()?.is_empty() => {
             return Err(SecretsError::Exists { path });
         }
@@ -73,24 +74,24 @@ pub fn make(out: &Path, nodes: &[ConfiguredNode], occasion: Occasion) -> Result<
     Ok(Bundles { operator: path, nodes: made, valid_until_s: valid.until_s })
 }
 
-/// The directory in `out` that is for the operator.
+/// Returns the operator's directory under `out`.
 pub fn operator(out: &Path) -> PathBuf {
     out.join(OPERATOR)
 }
 
-/// Copies the operator's cluster keys to each bundle in `out`, and returns the bundles.
+/// Copies the operator's cluster keys to every bundle in `out`, and returns the bundle paths.
 ///
 /// # Errors
-/// A directory or file that is too open, damaged or unusable.
+/// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn spread_keys(out: &Path) -> Result<Vec<PathBuf>, SecretsError> {
-    // The old keys are copied first, so that the bundle has every key at every moment.
+    // Copy the old keys first, so that a bundle never lacks a key.
     spread(out, &[OLD_KEYS_FILE, CLUSTER_KEY_FILE])
 }
 
-/// Makes a new admin token for the operator, copies it to each bundle in `out`, and returns the bundles.
+/// Generates a new admin token, copies it to every bundle in `out`, and returns the bundle paths.
 ///
 /// # Errors
-/// As [`spread_keys`].
+/// Same as [`spread_keys`].
 pub fn new_token(out: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     AdminToken::renew(&operator(out))?;
     spread(out, &[ADMIN_TOKEN_FILE])

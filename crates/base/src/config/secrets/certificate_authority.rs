@@ -1,8 +1,8 @@
-//! The cluster's own certificate authority. This is the only file that uses `rcgen`.
+//! The cluster's private certificate authority (CA). This is the only module that uses `rcgen`.
 //!
-//! Nodes are recognised by the names in their certificates, not by fingerprints in the configuration. So a node can be added, or its
-//! certificate renewed, without touching the others. The name does not contain the incarnation: the ledger decides which incarnation is a
-//! member.
+//! Nodes are identified by the names in their certificates rather than by pinned fingerprints, so adding a node or
+//! renewing its certificate does not affect the others. The name omits the incarnation, because the ledger determines
+//! which incarnation is a member.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -19,53 +19,52 @@ use super::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, CertificateFault, SecretsError};
 use crate::id::NodeId;
 use crate::protocol::address::Address;
 
-/// Years for which a node's certificate is valid.
+/// Lifetime of a node certificate, in years.
 pub const NODE_YEARS: u64 = 5;
 const AUTHORITY_YEARS: u64 = 10;
 
 const YEAR_S: u64 = 365 * DAY_S;
 
-/// The time for which a certificate is valid, in seconds since 1970.
+/// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The first second.
+    /// Start of the period (inclusive).
     pub from_s: u64,
-    /// The last second.
+    /// End of the period (inclusive).
     pub until_s: u64,
 }
 
 impl Validity {
-    /// The validity of a node's certificate that is made now. It begins a day earlier, because clocks differ.
+    /// Returns the validity period of a node certificate issued at `now_s`, backdated by one day to tolerate clock
+    /// skew.
     pub fn of_node(now_s: u64) -> Validity {
         Validity { from_s: now_s.saturating_sub(DAY_S), until_s: now_s + NODE_YEARS * YEAR_S }
     }
 
-    /// The validity of an authority that is made now.
+    /// Returns the validity period of a CA certificate issued at `now_s`.
     pub fn of_authority(now_s: u64) -> Validity {
         Validity { from_s: now_s.saturating_sub(DAY_S), until_s: now_s + AUTHORITY_YEARS * YEAR_S }
     }
 }
 
-/// Makes certificates for the nodes of one cluster.
+/// Issues node certificates for one cluster.
 pub struct Authority {
     cluster: String,
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A new certificate with its key, both as PEM.
+/// A newly issued certificate and its private key, both PEM-encoded.
 pub struct Issued {
-    /// The certificate.
     pub certificate_pem: String,
-    /// The key of the certificate.
     pub key_pem: String,
 }
 
 impl Authority {
-    /// Makes a new authority, for a cluster with a random name.
+    /// Generates a CA for a new cluster with a random name.
     ///
     /// # Errors
-    /// The system has no random bytes, or the certificate cannot be made.
+    /// Fails if the system RNG is unavailable or certificate generation fails.
     pub fn fresh(valid: Validity) -> Result<Authority, SecretsError> {
         let cluster = files::hex(&files::random::<6>()?);
         let key = KeyPair::generate().map_err(issuing_error)?;
@@ -74,20 +73,18 @@ impl Authority {
         Ok(Authority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 
-    /// The name of the authority's cluster.
+    /// Returns the cluster name.
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// The authority's own certificate.
+    /// Returns the self-signed CA certificate.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// Makes a certificate for a node, which also names loopback and the hosts of these addresses, for clients.
-    ///
-    /// # Errors
-    /// The certificate cannot be made.
+    /// Issues a node certificate. Its subject alternative names also cover loopback and the hosts in `addresses`, for
+    /// client connections.
     pub fn issue(&self, node: NodeId, addresses: &[Address], valid: Validity) -> Result<Issued, SecretsError> {
         let key = KeyPair::generate().map_err(issuing_error)?;
         let mut params = CertificateParams::default();
@@ -113,10 +110,10 @@ impl Authority {
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// The authority whose key lies in a directory of secrets.
+    /// Loads the CA from a secrets directory.
     ///
     /// # Errors
-    /// It is missing, too open or damaged.
+    /// Fails if the certificate or key is missing, too permissive or corrupt.
     pub fn open(directory: &Path) -> Result<Authority, SecretsError> {
         Authority::load(&SecretDirectory::open(directory)?)
     }
@@ -131,7 +128,7 @@ impl Authority {
         let path = directory.existing(AUTHORITY_KEY_FILE)?;
         let key = KeyPair::from_pem(&files::read(&path)?);
         let key = key.map_err(|_| SecretsError::Certificate { path, fault: CertificateFault::NotPem })?;
-        // A certificate contains only the name and the key of its issuer, so the validity does not matter here.
+        // Issuing uses only the issuer's name and key, so the validity period is irrelevant here.
         let params = authority_params(&cluster, Validity { from_s: 0, until_s: 0 })?;
         Ok(Authority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
@@ -149,7 +146,8 @@ impl Issued {
     }
 }
 
-/// The authority's name follows from the cluster's name, so the authority can issue certificates without parsing its own.
+/// Builds the CA's certificate parameters. The CA name is derived from the cluster name, so issuing does not require
+/// parsing the CA certificate.
 fn authority_params(cluster: &str, valid: Validity) -> Result<CertificateParams, SecretsError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("Image Cloud {cluster}"));

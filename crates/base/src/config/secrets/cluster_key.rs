@@ -1,4 +1,4 @@
-//! The cluster key: 32 bytes, as text with a first line that names the version.
+//! The cluster key file: a version header followed by 32 hex-encoded bytes.
 
 use std::fmt;
 use std::path::Path;
@@ -9,16 +9,16 @@ use super::SecretsError;
 use super::files::{self, SecretDirectory};
 use crate::id::KeyId;
 
-/// The file of the cluster key.
+/// File name of the cluster key.
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 const FIRST_LINE: &str = "image-cloud cluster key 1";
 
-/// The 32 secret bytes of a cluster key. They are never printed.
+/// The 32 secret bytes of a cluster key. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KeyBytes(pub [u8; 32]);
 
 impl KeyBytes {
-    /// The name of the key.
+    /// Returns the key's public identifier.
     pub fn id(&self) -> KeyId {
         KeyId::of(&self.0)
     }
@@ -33,7 +33,7 @@ impl fmt::Debug for KeyBytes {
 /// Reads a cluster key file.
 ///
 /// # Errors
-/// A file that is missing, too open or not a cluster key.
+/// Fails if the file is missing, too permissive or malformed.
 pub fn read_cluster_key(path: &Path) -> Result<KeyBytes, SecretsError> {
     parse(&files::read(path)?).map(KeyBytes).ok_or_else(|| SecretsError::Damaged { path: path.to_owned() })
 }
@@ -42,7 +42,7 @@ pub(super) fn read(directory: &SecretDirectory) -> Result<KeyBytes, SecretsError
     read_cluster_key(&directory.existing(CLUSTER_KEY_FILE)?)
 }
 
-/// The text of a new key.
+/// Generates a random key and returns its file contents.
 pub(super) fn fresh() -> Result<String, SecretsError> {
     Ok(render(&files::random()?))
 }

@@ -1,4 +1,4 @@
-//! The certificate and key with which a node identifies itself in TLS, and the cluster's authority, whose certificates the node trusts.
+//! A node's TLS credentials: its certificate, its private key and the trusted cluster CA.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,10 +16,10 @@ use crate::id::NodeId;
 
 pub(super) const DAY_S: u64 = 24 * 60 * 60;
 
-/// The last label of every name in a certificate of ours.
+/// The last DNS label of the node and CA names in cluster certificates.
 const SUFFIX: &str = "image-cloud";
 
-/// What is wrong with a certificate of a node or of the cluster's authority.
+/// The reason a node or CA certificate is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CertificateFault {
     #[error("it is not PEM of the expected kind; restore it from a copy")]
@@ -39,18 +39,18 @@ pub enum CertificateFault {
     NotYetValid,
 }
 
-/// A node's certificate and key, and the authority of its cluster.
+/// A node's certificate and private key, and its cluster's CA certificate.
 #[derive(Debug)]
 pub struct Credentials {
-    /// The node.
+    /// The node that the certificate identifies.
     pub node: NodeId,
-    /// The name of its cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// The authority's certificate.
+    /// The CA certificate.
     pub authority: CertificateDer<'static>,
     /// The node's certificate.
     pub certificate: CertificateDer<'static>,
-    /// Its key. It is never printed.
+    /// The node's private key. Redacted in `Debug` output.
     pub key: PrivateKeyDer<'static>,
 }
 
@@ -67,10 +67,7 @@ impl Clone for Credentials {
 }
 
 impl Credentials {
-    /// Checks the certificate (the name of the node, the authority's signature, the time), and puts the credentials together.
-    ///
-    /// # Errors
-    /// [`CertificateFault`].
+    /// Parses PEM credentials and verifies the certificate's node name, CA signature and validity period.
     pub fn new(
         node: NodeId,
         authority_pem: &str,
@@ -87,9 +84,9 @@ impl Credentials {
         Ok(Credentials { node, cluster, authority, certificate, key })
     }
 
-    /// When the node's certificate ends, in seconds since 1970.
+    /// Returns the expiry time of the node certificate, in Unix seconds.
     pub fn ends_at_s(&self) -> u64 {
-        // The library tells the end of a certificate only when it refuses an expired one.
+        // `webpki` exposes the expiry time only in the error for an expired certificate.
         let far = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 2));
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
         let own = EndEntityCert::try_from(&self.certificate).ok();
@@ -101,7 +98,7 @@ impl Credentials {
         }
     }
 
-    /// Whether clients that call the node at this address accept its certificate.
+    /// Returns whether the certificate is valid for clients that connect to `address`.
     pub(super) fn are_valid_at(&self, address: IpAddr) -> bool {
         let certificate = EndEntityCert::try_from(&self.certificate);
         certificate.is_ok_and(|own| own.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok())
@@ -142,12 +139,12 @@ fn check(
     }
 }
 
-/// The name that a node's certificate bears.
+/// Returns the DNS name in a node's certificate.
 pub fn node_name(node: NodeId, cluster: &str) -> String {
     format!("node-{node}.{cluster}.{SUFFIX}")
 }
 
-/// The node and the cluster in a name that [`node_name`] has made.
+/// Parses a name produced by [`node_name`] into the node ID and cluster name.
 pub fn node_of_name(name: &str) -> Option<(NodeId, &str)> {
     let (node, cluster) = name.strip_suffix(SUFFIX)?.strip_suffix('.')?.split_once('.')?;
     Some((node.strip_prefix("node-")?.parse().ok()?, cluster))
@@ -157,7 +154,7 @@ pub(super) fn authority_name(cluster: &str) -> String {
     format!("{cluster}.{SUFFIX}")
 }
 
-/// The name of the cluster that an authority's certificate names.
+/// Extracts the cluster name from a CA certificate.
 pub fn cluster_of_authority(authority: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(authority).ok()?;
     let cluster = certificate.valid_dns_names().find_map(|name| name.strip_suffix(SUFFIX)?.strip_suffix('.'));
@@ -176,10 +173,10 @@ pub(super) fn key_file(node: NodeId) -> String {
     format!("node-{node}.key")
 }
 
-/// Reads all certificates of a PEM file. A client trusts them as authorities. The file need not be secret.
+/// Reads all certificates from a PEM file, for use as a client's trust roots. The file may be world-readable.
 ///
 /// # Errors
-/// A file that cannot be read, or that holds no certificate.
+/// Fails if the file is unreadable or contains no certificates.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, SecretsError> {
     let file = std::fs::read(path).map_err(unusable(path))?;
     let text = text_encoding::decode(&file).unwrap_or_default();

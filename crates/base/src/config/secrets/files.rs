@@ -1,4 +1,4 @@
-//! Files that only their owner may read. They are replaced atomically: a crash leaves the old file or the new one.
+//! Owner-only files for secrets. Writes are atomic: a crash leaves either the old or the new file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
@@ -15,46 +15,44 @@ use crate::fs::create_directory;
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// Largest secret that is read, in bytes.
+/// Maximum number of bytes read from a secret file.
 const FILE_LIMIT: u64 = 64 << 10;
 
-/// A directory of secrets: mode 0700, its files 0600.
+/// A secrets directory with mode 0700, whose files have mode 0600.
 #[derive(Debug)]
 pub struct SecretDirectory(PathBuf);
 
 impl SecretDirectory {
-    /// Opens a directory that must exist.
+    /// Opens an existing directory.
     ///
     /// # Errors
-    /// The directory is missing, unusable or too open.
+    /// Fails if the directory is missing, inaccessible or too permissive.
     pub fn open(path: &Path) -> Result<Self, SecretsError> {
         let metadata = fs::metadata(path).map_err(unusable(path))?;
         refuse_if_others_may_use(path, &metadata, DIRECTORY_MODE)?;
         Ok(SecretDirectory(path.to_owned()))
     }
 
-    /// Opens a directory, and makes it durably if it is missing. If a power cut could remove it, the cluster key might be lost while
-    /// pictures that were sealed under that key remain.
+    /// Opens a directory, creating it durably if needed. Without the fsync, a power failure could lose the cluster key
+    /// while images sealed with it still exist.
     ///
     /// # Errors
-    /// It cannot be made, or is too open.
+    /// Fails if the directory cannot be created or is too permissive.
     pub fn create(path: &Path) -> Result<Self, SecretsError> {
         create_directory(path).map_err(unusable(path))?;
         SecretDirectory::open(path)
     }
 
-    /// Opens a subdirectory, and makes it durably if it is missing.
+    /// Opens a subdirectory, creating it durably if needed.
     ///
     /// # Errors
-    /// It cannot be made, or is too open.
+    /// Fails if the subdirectory cannot be created or is too permissive.
     pub fn child(&self, name: &str) -> Result<Self, SecretsError> {
         SecretDirectory::create(&self.path(name))
     }
 
-    /// Locks the directory until the returned file is dropped. Waits until no other process holds the lock.
-    ///
-    /// # Errors
-    /// The lock file cannot be used.
+    /// Acquires an exclusive lock on the directory, blocking until it is available. Dropping the returned file releases
+    /// the lock.
     pub fn lock(&self) -> Result<File, SecretsError> {
         let path = self.path("lock");
         let mut options = OpenOptions::new();
@@ -64,29 +62,26 @@ impl SecretDirectory {
         Ok(file)
     }
 
-    /// Where a file of this directory is.
+    /// Returns the path of `name` in this directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// Whether the directory has a file of this name.
+    /// Returns whether `name` exists in this directory.
     pub fn has(&self, name: &str) -> bool {
         self.path(name).exists()
     }
 
-    /// The path of a file that must exist.
+    /// Returns the path of a required file.
     ///
     /// # Errors
-    /// It is missing.
+    /// Returns [`SecretsError::Missing`] if the file does not exist.
     pub fn existing(&self, name: &str) -> Result<PathBuf, SecretsError> {
         let path = self.path(name);
         if path.exists() { Ok(path) } else { Err(SecretsError::Missing { path }) }
     }
 
-    /// Replaces a file atomically and durably: after a crash it has the whole new content, or the old one.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Replaces a file atomically and durably. After a crash, it has either the old or the complete new contents.
     pub fn write(&self, name: &str, text: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
         let temporary = self.path(&format!("{name}.new"));
@@ -105,20 +100,14 @@ impl SecretDirectory {
         write().map_err(unusable(&path))
     }
 
-    /// Renames a file durably. It replaces a file that has the new name already.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Renames a file durably, overwriting the destination if it exists.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), SecretsError> {
         let from = self.path(from);
         fs::rename(&from, self.path(to)).map_err(unusable(&from))?;
         self.sync()
     }
 
-    /// Removes a file, durably, if it is there.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Removes a file durably. A missing file is not an error.
     pub fn remove(&self, name: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
         match fs::remove_file(&path) {
@@ -127,10 +116,7 @@ impl SecretDirectory {
         }
     }
 
-    /// The sorted names of all files and subdirectories.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
+    /// Returns the sorted names of all files and subdirectories.
     pub fn names(&self) -> Result<Vec<String>, SecretsError> {
         let entries = fs::read_dir(&self.0).map_err(unusable(&self.0))?;
         let mut names: Vec<String> = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
@@ -138,11 +124,11 @@ impl SecretDirectory {
         Ok(names)
     }
 
-    /// Opens a file to read and write it, makes it if it is missing, and waits for its lock. If the process that held the lock has removed
-    /// the file, a new one is made.
+    /// Opens or creates a file for reading and writing, and blocks until it is locked exclusively. Recreates the file
+    /// if the previous lock holder removed it.
     ///
     /// # Errors
-    /// The system refuses, or the file is too open.
+    /// Fails on an I/O error, or if the file is too permissive.
     pub fn open_locked(&self, name: &str) -> Result<File, SecretsError> {
         let path = self.path(name);
         loop {
@@ -165,10 +151,10 @@ impl SecretDirectory {
     }
 }
 
-/// Reads a secret of mode 0600. Of a file that is far too long, it returns only the beginning.
+/// Reads a secret file with mode 0600, truncated to `FILE_LIMIT` bytes.
 ///
 /// # Errors
-/// It is missing, unusable, too open or no text.
+/// Fails if the file is missing, inaccessible, too permissive or not text.
 pub fn read(path: &Path) -> Result<String, SecretsError> {
     let file = File::open(path).map_err(unusable(path))?;
     refuse_if_others_may_use(path, &file.metadata().map_err(unusable(path))?, FILE_MODE)?;
@@ -177,17 +163,17 @@ pub fn read(path: &Path) -> Result<String, SecretsError> {
     text_encoding::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
 }
 
-/// `N` fresh random bytes.
+/// Returns `N` cryptographically secure random bytes.
 ///
 /// # Errors
-/// The system has none.
+/// Fails if the system RNG is unavailable.
 pub fn random<const N: usize>() -> Result<[u8; N], SecretsError> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| SecretsError::NoRandomness)?;
     Ok(bytes)
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes `bytes` as lowercase hex.
 pub(super) fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
 }
@@ -197,8 +183,8 @@ pub(super) fn unusable(path: &Path) -> impl FnOnce(std::io::Error) -> SecretsErr
     |source| SecretsError::Unusable { path, source }
 }
 
-/// Refuses a mode that lets others read, write or enter. Other bits do not matter: a directory inherits the setgid bit, for example, and
-/// `chmod 700` leaves it there.
+/// Rejects permission bits beyond `wanted`. Special bits are ignored: for example, a directory inherits the setgid bit,
+/// and `chmod 700` does not clear it.
 fn refuse_if_others_may_use(path: &Path, metadata: &fs::Metadata, wanted: u32) -> Result<(), SecretsError> {
     let mode = metadata.mode() & 0o777;
     if mode & !wanted == 0 { Ok(()) } else { Err(SecretsError::TooOpen { path: path.to_owned(), mode, wanted }) }

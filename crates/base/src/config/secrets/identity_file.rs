@@ -1,7 +1,7 @@
-//! The file of a user's keys: TOML, with the secret in base64 as it is, or under a passphrase.
+//! A user's identity file: TOML with a base64-encoded secret, optionally encrypted with a passphrase.
 //!
-//! With a passphrase, Argon2id (RFC 9106) makes a key and a nonce from it, and AES-256-GCM encrypts the secret with them. Cluster, user and
-//! name are associated data. Each file has a new random salt, so neither key nor nonce repeats.
+//! Argon2id (RFC 9106) derives an AES-256-GCM key and nonce from the passphrase. The cluster ID, user ID and name are
+//! authenticated as associated data. Each file has a new random salt, so keys and nonces are never reused.
 
 use std::fmt;
 
@@ -17,37 +17,37 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 use super::{SecretsError, random};
 use crate::id::{ClusterId, UserId};
 
-/// Bytes of a user's secret.
+/// Length of a user's secret, in bytes.
 pub const SECRET_BYTES: usize = 64;
 
 const FORMAT: u32 = 1;
 const SALT_BYTES: usize = 16;
 
-/// What one guess of a passphrase costs: 64 MiB and three passes over them, the second choice of RFC 9106.
+/// Argon2id cost: 64 MiB and three passes, the second recommended option in RFC 9106.
 const MEMORY_KIB: u32 = 64 << 10;
 const PASSES: u32 = 3;
 const LANES: u32 = 1;
 
-/// The highest Argon2id parameters that a file may have. An altered file must not exhaust the machine's memory.
+/// Upper bounds on a file's Argon2id parameters, so that a tampered file cannot exhaust memory.
 const MOST_MEMORY_KIB: u32 = 1 << 20;
 const MOST_PASSES: u32 = 32;
 const MOST_LANES: u32 = 16;
 
-/// A passphrase. It is never shown, and wiped when it is dropped.
+/// A passphrase. Redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct Passphrase(pub String);
 
 impl Passphrase {
-    /// Prepares the passphrase like an `OpaqueString` of RFC 8265: a letter and its accent become one character, and every space an
-    /// ordinary one. Keyboards and editors differ in both.
+    /// Normalizes the passphrase like an RFC 8265 `OpaqueString`: applies NFC and maps non-ASCII spaces to U+0020.
+    /// Keyboards and editors differ in how they encode both.
     fn normalized(&self) -> Zeroizing<String> {
         let spaces = |letter: char| if letter.is_whitespace() && !letter.is_ascii() { ' ' } else { letter };
         let text = Zeroizing::new(self.0.chars().map(spaces).collect::<String>());
         Zeroizing::new(ComposingNormalizerBorrowed::new_nfc().normalize(&text).into_owned())
     }
 
-    /// The forms of the passphrase under which the keys may be encrypted, the likeliest first. Earlier releases did not prepare a
-    /// passphrase, and even kept the byte-order mark of its file.
+    /// Returns the passphrase encodings to try, most likely first. Earlier releases did not normalize the passphrase or
+    /// strip the byte-order mark from a passphrase file.
     fn forms(&self) -> Vec<Zeroizing<String>> {
         let mut forms =
             vec![self.normalized(), Zeroizing::new(self.0.clone()), Zeroizing::new(format!("\u{feff}{}", self.0))];
@@ -62,31 +62,31 @@ impl fmt::Debug for Passphrase {
     }
 }
 
-/// The content of the file with a user's keys at one cluster.
+/// The contents of a user's key file for one cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IdentityFile {
     format: u32,
     pub cluster: ClusterId,
     pub user: UserId,
-    /// The name, as it was registered.
+    /// The user name as registered.
     pub name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     locked: Option<EncryptedSecret>,
-    /// In a copy of the keys for another machine: how that one reaches the cluster.
+    /// Cluster connection details. Present only in keys exported for another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined: Option<JoinedCluster>,
 }
 
-/// How a machine reaches a cluster on other machines.
+/// Connection details for a remote cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinedCluster {
     pub cluster: ClusterId,
-    /// The URLs of the nodes.
+    /// The node URLs.
     pub nodes: Vec<String>,
-    /// The certificates of the cluster's authorities (DER), in base64.
+    /// The cluster's CA certificates, as base64-encoded DER.
     authorities: Vec<String>,
 }
 
@@ -119,10 +119,10 @@ impl fmt::Debug for IdentityFile {
 }
 
 impl IdentityFile {
-    /// Makes the file of these keys, and encrypts them if there is a passphrase.
+    /// Creates an identity file, encrypting the secret if a passphrase is given.
     ///
     /// # Errors
-    /// The system has no random bytes, or no memory for a passphrase.
+    /// Fails if the system RNG is unavailable or key derivation runs out of memory.
     pub fn new(
         cluster: ClusterId,
         user: UserId,
@@ -146,7 +146,7 @@ impl IdentityFile {
         Ok(file)
     }
 
-    /// Parses the text of a file; none if it is no file of a user's keys.
+    /// Parses an identity file. Returns `None` if `text` is invalid.
     pub fn parse(text: &str) -> Option<IdentityFile> {
         let file: IdentityFile = toml::from_str(text).ok()?;
         (file.format == FORMAT && file.secret.is_some() != file.locked.is_some()).then_some(file)
@@ -156,15 +156,15 @@ impl IdentityFile {
         toml::to_string(self).expect("texts and numbers below 2^63 are TOML")
     }
 
-    /// Whether the secret is encrypted under a passphrase.
+    /// Returns whether the secret is encrypted with a passphrase.
     pub fn is_locked(&self) -> bool {
         self.locked.is_some()
     }
 
-    /// The secret; the passphrase is needed if [`is_locked`](IdentityFile::is_locked).
+    /// Returns the secret. Requires a passphrase if [`is_locked`](IdentityFile::is_locked) is true.
     ///
     /// # Errors
-    /// The passphrase is missing or wrong, or the file was altered.
+    /// Fails if the passphrase is missing or wrong, or if the file was modified.
     pub fn secret(&self, passphrase: Option<&Passphrase>) -> Result<Zeroizing<[u8; SECRET_BYTES]>, SecretsError> {
         let wrong = || SecretsError::WrongPassphrase { name: self.name.clone() };
         let bytes = match (&self.secret, &self.locked) {
@@ -209,7 +209,7 @@ impl IdentityFile {
 }
 
 impl EncryptedSecret {
-    /// Makes the key and the nonce; none if the parameters are over the limits, or invalid.
+    /// Derives the key and nonce. Returns `None` if the parameters are invalid or exceed the limits.
     fn key(&self, passphrase: &str) -> Option<(LessSafeKey, Nonce)> {
         if self.memory_kib > MOST_MEMORY_KIB || self.passes > MOST_PASSES || self.lanes > MOST_LANES {
             return None;
@@ -252,8 +252,8 @@ mod tests {
         }
     }
 
-    /// Keyboards encode accents and spaces in different ways. Earlier releases encrypted keys under the passphrase exactly as it was typed,
-    /// and such keys must still open.
+    /// Keyboards encode accents and spaces differently. Earlier releases used the passphrase without normalization, and
+    /// those files must still decrypt.
     #[test]
     fn a_passphrase_works_however_its_accents_and_spaces_are_encoded() {
         let (composed, decomposed) = ("Cr\u{e8}me br\u{fb}l\u{e9}e", "Cre\u{300}me\u{a0}bru\u{302}le\u{301}e");

@@ -1,8 +1,8 @@
-//! The old and retired keys of the cluster, which are in `old-keys.toml`.
+//! Cluster key rotation and retirement, recorded in `old-keys.toml`.
 //!
-//! A rotation writes this file *before* `cluster.key`, and readers read `cluster.key` first. So a reader always finds the key that a
-//! rotation has just replaced. A retirement moves the key to `retired-ID.key`, which no program reads, so that a mistaken retirement can be
-//! undone by hand.
+//! Rotation writes this file *before* `cluster.key`, and readers read `cluster.key` first, so a reader always finds a
+//! key that was just rotated out. Retirement moves the key to `retired-ID.key`. That file is never loaded; it exists so
+//! that an accidental retirement can be undone manually.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,57 +17,57 @@ use super::{SecretsError, read_cluster_key};
 use crate::id::KeyId;
 use crate::time::unix_millis;
 
-/// The file of the old and retired keys.
+/// Name of the file that records old and retired keys.
 pub const OLD_KEYS_FILE: &str = "old-keys.toml";
 
 const VERSION: u32 = 1;
-/// The most keys that are remembered. The file with all of them is still short enough to be read as a secret.
+/// Maximum number of recorded keys. Keeps the file within the size limit for secret files.
 const MOST_KEYS: usize = 256;
 
-/// The keys of a cluster.
+/// A cluster's current, old and retired keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterKeys {
-    /// The key that seals now.
+    /// The key used to seal new images.
     pub current: KeyBytes,
-    /// The old keys, which still open what they sealed.
+    /// Previous keys, still valid for unsealing.
     pub old: Vec<KeyBytes>,
-    /// The retired keys, which open nothing any more.
+    /// IDs of retired keys, which can no longer unseal images.
     pub retired: BTreeSet<KeyId>,
 }
 
-/// A key of the cluster, without its secret.
+/// A cluster key's metadata, without the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRecord {
     pub id: KeyId,
     pub state: KeyState,
-    /// When the key was made, in milliseconds since 1970.
+    /// Creation time, in Unix milliseconds.
     pub made_ms: u64,
 }
 
-/// What a key is used for.
+/// The lifecycle state of a cluster key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyState {
-    /// The key seals new pictures, and opens them.
+    /// Used for both sealing and unsealing.
     Current,
-    /// The key only opens pictures that it sealed earlier.
+    /// Used only to unseal existing images.
     Old,
-    /// The key does neither. It was retired at this time, in milliseconds since 1970.
+    /// No longer used. Holds the retirement time, in Unix milliseconds.
     Retired(u64),
 }
 
-/// The result of a retirement.
+/// The outcome of [`retire`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Retirement {
-    /// The key is out of use, and lies in this file.
+    /// The key was retired and moved to this file.
     Done(PathBuf),
-    /// The key was retired before.
+    /// The key was already retired.
     Before,
 }
 
-/// Reads the current key from `path`, and the others from beside it.
+/// Reads the current key from `path`, and the other keys from the same directory.
 ///
 /// # Errors
-/// A file that is missing, too open or damaged; a current key that was retired.
+/// Fails if a file is missing, too permissive or corrupt, or if the current key has been retired.
 pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeys, SecretsError> {
     let current = read_cluster_key(path)?;
     let Record { keys, .. } = Record::read(&path.with_file_name(OLD_KEYS_FILE))?;
@@ -79,17 +79,18 @@ pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeys, SecretsError> {
     Ok(ClusterKeys { old: old.filter(|key| *key != current).collect(), current, retired })
 }
 
-/// Makes a new current key and returns its id. The previous key still opens what it sealed.
+/// Generates a new current key and returns its ID. The previous key remains valid for unsealing.
 ///
 /// # Errors
-/// There is no cluster key, a file is too open, damaged or unusable, or there are as many keys as can be remembered.
+/// Fails if there is no cluster key, if a file is too permissive, corrupt or inaccessible, or if the key limit is
+/// reached.
 pub fn rotate(directory: &Path) -> Result<KeyId, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
     let _lock = directory.lock()?;
     let path = directory.existing(CLUSTER_KEY_FILE)?;
     let before = read_cluster_key(&path)?;
     let mut record = Record::read(&directory.path(OLD_KEYS_FILE))?;
-    // An interrupted rotation leaves the id of a key that was never written to `cluster.key`.
+    // Drop IDs left by an interrupted rotation, whose key was never written to `cluster.key`.
     record.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == before.id());
     let entry = record.entry(before.id(), made_ms(&path)?);
     if entry.retired_ms.is_none() {
@@ -105,10 +106,11 @@ pub fn rotate(directory: &Path) -> Result<KeyId, SecretsError> {
     Ok(new.id())
 }
 
-/// The texts of both files, for a node whose current key is an old one here; else none.
+/// Returns the contents of both key files if the peer's current key is old or retired on this node, and `None`
+/// otherwise.
 ///
 /// # Errors
-/// A file is too open, damaged or unusable.
+/// Fails if a file is too permissive, corrupt or inaccessible.
 pub fn newer_than(directory: &Path, theirs: KeyId) -> Result<Option<(String, String)>, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
     let keys = read_cluster_keys(&path)?;
@@ -119,10 +121,10 @@ pub fn newer_than(directory: &Path, theirs: KeyId) -> Result<Option<(String, Str
     Ok(Some((files::read(&path)?, files::read(&directory.join(OLD_KEYS_FILE))?)))
 }
 
-/// Takes the keys of another node, which has said that the current one here is old. Returns the id of the new one.
+/// Installs newer key files received from a peer, and returns the new current key ID.
 ///
 /// # Errors
-/// They are no cluster keys or do not have the current one, or the system refuses.
+/// Fails if the files are malformed or do not include this node's current key, or on an I/O error.
 pub fn adopt(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
     let directory = SecretDirectory::open(directory)?;
@@ -139,10 +141,10 @@ pub fn adopt(directory: &Path, current: &str, old: &str) -> Result<KeyId, Secret
     Ok(new.id())
 }
 
-/// Takes an old key out of use, and remembers its id.
+/// Retires an old key, keeping only its ID in the key ring.
 ///
 /// # Errors
-/// The key is the current one, or none of this cluster, or a file is too open, damaged or unusable.
+/// Fails if the key is current or unknown, or if a file is too permissive, corrupt or inaccessible.
 pub fn retire(directory: &Path, id: KeyId) -> Result<Retirement, SecretsError> {
     let path = directory;
     let directory = SecretDirectory::open(path)?;
@@ -161,10 +163,10 @@ pub fn retire(directory: &Path, id: KeyId) -> Result<Retirement, SecretsError> {
     Ok(Retirement::Done(directory.path(&name)))
 }
 
-/// Lists the keys of a directory without their secrets: the current one first, then from the newest to the oldest.
+/// Lists key metadata: the current key first, then the others from newest to oldest.
 ///
 /// # Errors
-/// No cluster key there, or a file that is too open, damaged or unusable.
+/// Fails if there is no cluster key, or if a file is too permissive, corrupt or inaccessible.
 pub fn list(directory: &Path) -> Result<Vec<KeyRecord>, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
     let path = directory.existing(CLUSTER_KEY_FILE)?;
@@ -182,13 +184,13 @@ pub fn list(directory: &Path) -> Result<Vec<KeyRecord>, SecretsError> {
     Ok(known)
 }
 
-/// When the key's file was written. A key that is older than `old-keys.toml` has no other date.
+/// Returns the key file's modification time, which is the only timestamp for a key that predates `old-keys.toml`.
 fn made_ms(path: &Path) -> Result<u64, SecretsError> {
     let metadata = fs::metadata(path).map_err(files::unusable(path))?;
     Ok(u64::try_from(metadata.mtime()).unwrap_or(0).saturating_mul(1000))
 }
 
-/// The content of `old-keys.toml`.
+/// The contents of `old-keys.toml`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Record {
@@ -197,7 +199,8 @@ struct Record {
     keys: Vec<Key>,
 }
 
-/// A key in the file. An old key has its secret, a retired one has the time of its retirement, and the current one has neither.
+/// An entry in `old-keys.toml`. An old key has a secret, a retired key has a retirement time, and the current key has
+/// neither.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Key {
@@ -228,8 +231,8 @@ impl From<Secret> for String {
 }
 
 impl Record {
-    /// Reads the file; if there is none, the record is empty. The parser's own message may contain a line of the file, so it is not
-    /// repeated.
+    /// Reads the file, treating a missing file as empty. Parser errors are discarded because they may quote a line that
+    /// contains a secret.
     fn read(path: &Path) -> Result<Record, SecretsError> {
         if !path.exists() {
             return Ok(Record { version: VERSION, keys: Vec::new() });
@@ -250,7 +253,7 @@ impl Record {
             && self.keys.iter().all(is_sound)
     }
 
-    /// Returns the entry of a key, and adds it if it is missing.
+    /// Returns the entry for `id`, inserting it if absent.
     fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut Key {
         let at = self.keys.iter().position(|key| key.id == id).unwrap_or_else(|| {
             self.keys.push(Key { id, made_ms, retired_ms: None, secret: None });
@@ -271,7 +274,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory with a first key.
+    /// Creates a secrets directory with an initial key.
     fn cluster() -> (tempfile::TempDir, PathBuf, KeyBytes) {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("cluster");
@@ -334,7 +337,7 @@ mod tests {
         assert!(!after.old.contains(&first));
     }
 
-    /// A rotation writes `old-keys.toml` first. If it stops before it writes `cluster.key`, both files together still have every key.
+    /// Rotation writes `old-keys.toml` first, so no key is lost if it is interrupted before writing `cluster.key`.
     #[test]
     fn an_interrupted_rotation_loses_no_key() {
         let (_home, directory, first) = cluster();

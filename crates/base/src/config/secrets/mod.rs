@@ -1,18 +1,18 @@
-//! The secrets of a node: a directory of mode 0700 with files of mode 0600; looser ones are refused.
+//! Node secrets: a directory with mode 0700 containing files with mode 0600. Looser permissions are rejected.
 //!
-//! | file | what it is |
+//! | File | Contents |
 //! |---|---|
-//! | `cluster.key` | opens what the cluster sealed |
-//! | `old-keys.toml` | the cluster's old keys, which still open what they sealed, and the names of the retired ones; see [`key_ring`] |
-//! | `ca.pem` | the cluster's certificate authority; a certificate that it signed proves that its owner is a node of the cluster |
-//! | `ca.key` | the key of that authority. With all nodes on one machine it lies beside the rest, else with the operator only |
-//! | `node-N.pem`, `node-N.key` | the certificate and key of node N, for other nodes and for clients off loopback |
-//! | `admin.token` | the token that an administrator sends to a node |
+//! | `cluster.key` | The current cluster key, which unseals images sealed by the cluster |
+//! | `old-keys.toml` | Previous keys, still valid for unsealing, and the IDs of retired keys; see [`key_ring`] |
+//! | `ca.pem` | The cluster CA certificate. A certificate signed by this CA identifies a node of the cluster |
+//! | `ca.key` | The CA's private key. Stored here in a single-machine cluster; otherwise only the operator has it |
+//! | `node-N.pem`, `node-N.key` | Node N's certificate and private key, for peer and non-loopback client connections |
+//! | `admin.token` | The bearer token for admin requests |
 //!
-//! A user's own keys lie in files of the same kind ([`IdentityFile`]), elsewhere.
+//! User keys ([`IdentityFile`]) are stored separately, with the same permissions.
 //!
-//! With all nodes on one machine, [`of_one_machine`] makes the missing files. For several machines [`bundles::make`] makes the files, and
-//! [`of_bundle`] only reads them.
+//! In a single-machine cluster, [`of_one_machine`] creates any missing files. In a multi-machine cluster,
+//! [`bundles::make`] generates them and [`of_bundle`] only reads them.
 
 mod admin_token;
 pub mod bundles;
@@ -43,7 +43,7 @@ use crate::id::{KeyId, NodeId};
 use crate::protocol::address::Address;
 use crate::time::unix_millis;
 
-/// Turns core dumps off for this process, because its memory holds keys. If the system refuses, this is only logged.
+/// Disables core dumps, because process memory contains keys. Logs a warning on failure.
 pub fn leave_no_core_dump() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     if setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).is_err() {
@@ -51,11 +51,11 @@ pub fn leave_no_core_dump() {
     }
 }
 
-/// The certificate of the cluster's authority.
+/// File name of the cluster CA certificate.
 pub const AUTHORITY_FILE: &str = "ca.pem";
 const AUTHORITY_KEY_FILE: &str = "ca.key";
 
-/// Why secrets cannot be used. No message holds a secret.
+/// An error loading or updating secrets. Messages never contain secret material.
 #[derive(Debug, Error)]
 pub enum SecretsError {
     #[error("cannot use the secrets in {path}: {source}")]
@@ -72,7 +72,7 @@ pub enum SecretsError {
         "{path} is not a record of old cluster keys of version 1: restore it from a copy, with the cluster.key beside it"
     )]
     DamagedRing { path: PathBuf },
-    /// `cluster.key` has a key that was retired: somebody has restored an old copy.
+    /// `cluster.key` contains a retired key, which means that an outdated backup was restored.
     #[error(
         "the cluster key in {path} is {id}, which was retired: restore the current one from another node, or make a new one with \
          `cloud-node key rotate`"
@@ -127,31 +127,33 @@ pub enum SecretsError {
     Issuing(String),
 }
 
-/// The secrets that one node needs.
+/// The secrets required to run a node.
 #[derive(Clone, Debug)]
 pub struct NodeSecrets {
-    /// The key that opens what the cluster sealed.
+    /// The current cluster key.
     pub cluster_key: KeyBytes,
-    /// The token that administrators show.
+    /// The token that authorizes admin requests.
     pub admin_token: AdminToken,
-    /// The node's certificate and key, and the authority that it trusts.
+    /// The node's TLS certificate, private key and trusted CA.
     pub credentials: Credentials,
 }
 
-/// The secrets of a node whose cluster runs on this machine alone. The first node makes them under a lock file, so nodes that start
-/// together share them. What is missing for a later node, such as its certificate, is added.
+/// Loads a node's secrets in a single-machine cluster, creating any that are missing.
+///
+/// The first node creates the shared secrets under a file lock, so nodes that start concurrently agree on them. Later
+/// nodes add only what they lack, such as their certificate.
 ///
 /// # Errors
-/// A directory or file that is too open, damaged or unusable.
+/// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn of_one_machine(directory: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
     of_machine_at(directory, node, &[])
 }
 
-/// Like [`of_one_machine`], for a node that others reach at these addresses: its certificate names them. If the machine has other addresses
-/// than before, the same authority makes a new certificate.
+/// Like [`of_one_machine`], but the certificate also covers `addresses`. If the machine's addresses have changed, the
+/// same CA reissues the certificate.
 ///
 /// # Errors
-/// As [`of_one_machine`].
+/// Same as [`of_one_machine`].
 pub fn of_machine_at(directory: &Path, node: NodeId, addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
     let directory = SecretDirectory::create(directory)?;
     let _lock = directory.lock()?;
@@ -161,8 +163,8 @@ pub fn of_machine_at(directory: &Path, node: NodeId, addresses: &[IpAddr]) -> Re
     if !directory.has(ADMIN_TOKEN_FILE) {
         directory.write(ADMIN_TOKEN_FILE, &AdminToken::fresh()?.line())?;
     }
-    // The authority's key is written before its certificate. If there is no certificate at all, the first start was interrupted in between,
-    // and no node knows that authority yet. So it can be replaced.
+    // The CA key is written before the CA certificate. If no certificate exists, the first start was interrupted
+    // between the two writes. No node trusts that CA yet, so it is safe to replace.
     if !directory.names()?.iter().any(|name| name.ends_with(".pem")) {
         Authority::fresh(Validity::of_authority(now_s()))?.store(&directory)?;
     }
@@ -174,11 +176,11 @@ pub fn of_machine_at(directory: &Path, node: NodeId, addresses: &[IpAddr]) -> Re
     load(&directory, node)
 }
 
-/// The secrets of a node that joins the cluster of this machine with a directory of its own: a certificate of that cluster's authority,
-/// and copies of the rest, so that the node finds them at its next start too.
+/// Provisions secrets for a node that joins a local cluster with a separate directory. Issues a certificate from the
+/// cluster's CA and copies the shared secrets, so they are available after a restart.
 ///
 /// # Errors
-/// There is no such cluster; a directory or file that is too open, damaged or unusable.
+/// Fails if the cluster does not exist, or if a directory or file is too permissive, corrupt or inaccessible.
 pub fn of_cluster_here(cluster: &Path, own: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
     if !cluster.join(AUTHORITY_KEY_FILE).exists() && !own.join(AUTHORITY_FILE).exists() {
         return Err(SecretsError::NoCluster { path: cluster.to_owned() });
@@ -191,7 +193,7 @@ pub fn of_cluster_here(cluster: &Path, own: &Path, node: NodeId) -> Result<NodeS
     let _lock = own.lock()?;
     let issued = Authority::load(&cluster)?.issue(node, &[], Validity::of_node(now_s()))?;
     issued.store(&own, node)?;
-    // The authority's certificate is copied last, because its presence means that the rest is there.
+    // Copy the CA certificate last: its presence marks the directory as complete.
     for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, AUTHORITY_FILE] {
         bundles::copy(&cluster, &own, name)?;
         if name == CLUSTER_KEY_FILE && cluster.has(OLD_KEYS_FILE) {
@@ -201,24 +203,24 @@ pub fn of_cluster_here(cluster: &Path, own: &Path, node: NodeId) -> Result<NodeS
     load(&own, node)
 }
 
-/// Whether the nodes with these secrets make their certificates themselves.
+/// Returns whether `directory` contains the CA key, which lets nodes issue their own certificates.
 pub fn has_authority_key(directory: &Path) -> bool {
     directory.join(AUTHORITY_KEY_FILE).exists()
 }
 
-/// Whether a directory is the bundle of one node of several machines: only the operator has the authority's key.
+/// Returns whether `directory` is a node bundle of a multi-machine cluster, where only the operator has the CA key.
 pub fn is_bundle(directory: &Path) -> bool {
     directory.join(AUTHORITY_FILE).exists() && !directory.join(AUTHORITY_KEY_FILE).exists()
 }
 
-/// Restores a copy of one machine's secrets, or of the keys alone, to a directory that has none. The first node that starts there makes the
-/// rest.
+/// Restores a backup of single-machine secrets, or of the cluster keys alone, into a directory without secrets. The
+/// first node to start creates anything missing.
 ///
 /// # Errors
-/// A directory or file that is too open, damaged or unusable.
+/// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn restore_copy(copy: &Path, place: &Path) -> Result<(), SecretsError> {
     let place = SecretDirectory::create(place)?;
-    // The current key is written last, because its presence means that the rest is there.
+    // Write the current key last: its presence marks the directory as complete.
     for name in [OLD_KEYS_FILE, ADMIN_TOKEN_FILE, AUTHORITY_KEY_FILE, AUTHORITY_FILE, CLUSTER_KEY_FILE] {
         let path = copy.join(name);
         if path.exists() {
@@ -228,10 +230,10 @@ pub fn restore_copy(copy: &Path, place: &Path) -> Result<(), SecretsError> {
     Ok(())
 }
 
-/// The secrets of a node from its own bundle; nothing is made.
+/// Loads a node's secrets from its bundle without creating anything.
 ///
 /// # Errors
-/// A directory or file that is missing, too open, damaged or unusable.
+/// Fails if a directory or file is missing, too permissive, corrupt or inaccessible.
 pub fn of_bundle(directory: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
     load(&SecretDirectory::open(directory)?, node)
 }
@@ -244,8 +246,8 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
     })
 }
 
-/// Whether the node needs a new certificate, because it has none, or one that almost expired or lacks one of these addresses. Only a
-/// directory with the authority's key can issue it.
+/// Returns whether the node's certificate is missing, expires soon or does not cover `addresses`. Always false without
+/// the CA key, which is required for issuing.
 fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
     const AHEAD_S: u64 = 30 * credentials::DAY_S;
     let is_outdated = || match Credentials::read(directory, node, now_s() + AHEAD_S) {
@@ -256,7 +258,7 @@ fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpA
     directory.has(AUTHORITY_KEY_FILE) && (!directory.has(&credentials::certificate_file(node)) || is_outdated())
 }
 
-/// Wall time in seconds since 1970, which decides whether a certificate is valid.
+/// Returns the wall-clock time in Unix seconds, for certificate validity checks.
 fn now_s() -> u64 {
     unix_millis() / 1000
 }

@@ -1,4 +1,4 @@
-//! Secrets are shared by nodes that start together, refused when others can read them, and never replaced when damaged.
+//! Tests for secret creation, permission checks, corruption handling and bundles.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -49,7 +49,7 @@ fn nodes_that_start_together_share_their_secrets() {
     );
 }
 
-/// Log and panic messages may contain the debug form of any value.
+/// Log and panic messages may include the `Debug` output of any value.
 #[test]
 fn secrets_are_never_printed() {
     let home = tempfile::tempdir().unwrap();
@@ -95,7 +95,7 @@ fn damaged_secrets_are_named_and_never_replaced() {
     of_one_machine(&directory, NODE).unwrap();
 }
 
-/// A directory inherits this bit from its parent, and `chmod 700` does not remove it.
+/// A directory inherits the setgid bit from its parent, and `chmod 700` does not clear it.
 #[test]
 fn a_private_directory_may_have_the_setgid_bit() {
     let home = tempfile::tempdir().unwrap();
@@ -108,7 +108,7 @@ fn a_private_directory_may_have_the_setgid_bit() {
     assert!(matches!(of_one_machine(&directory, NODE), Err(SecretsError::TooOpen { mode: 0o710, .. })));
 }
 
-/// Simulates a power cut after the authority's key was written, and before its certificate was.
+/// Simulates a power failure between writing the CA key and the CA certificate.
 #[test]
 fn the_next_start_completes_an_interrupted_first_start() {
     let home = tempfile::tempdir().unwrap();
@@ -137,7 +137,7 @@ fn an_expired_certificate_is_renewed_on_one_machine_and_refused_in_a_bundle() {
     of_bundle(&directory, NODE).unwrap();
 }
 
-/// A home router may give the machine another address at any time.
+/// A home router may assign the machine a new address at any time.
 #[test]
 fn the_certificate_follows_the_addresses_of_the_machine() {
     let home = tempfile::tempdir().unwrap();
@@ -145,7 +145,7 @@ fn the_certificate_follows_the_addresses_of_the_machine() {
     let [before, after]: [IpAddr; 2] = [[192, 168, 1, 10].into(), [192, 168, 1, 23].into()];
     let first = of_machine_at(&directory, NODE, &[before]).unwrap().credentials;
     assert!(first.are_valid_at(before) && first.are_valid_at([127, 0, 0, 1].into()) && !first.are_valid_at(after));
-    // The same address, and a start without `--home`, need no other certificate.
+    // Neither an unchanged address nor a start without `--home` reissues the certificate.
     for again in [of_machine_at(&directory, NODE, &[before]), of_one_machine(&directory, NODE)] {
         assert_eq!(again.unwrap().credentials.certificate, first.certificate);
     }
@@ -169,7 +169,7 @@ fn a_bundle_works_only_for_its_node_and_its_cluster() {
     let error = of_bundle(second, NODE).unwrap_err().to_string();
     assert!(error.contains("node-1.pem") && error.contains("--secrets"), "{error}");
 
-    // First a certificate of another node under this node's file name, then the authority of another cluster.
+    // Substitute another node's certificate, then another cluster's CA.
     fs::copy(second.join("node-2.pem"), first.join("node-1.pem")).unwrap();
     let error = of_bundle(first, NODE).unwrap_err().to_string();
     assert!(error.contains("node-2") && error.contains("node-1"), "{error}");
@@ -184,7 +184,7 @@ fn renewing_keeps_the_cluster_and_makes_bundles_for_added_nodes() {
     let out = home.path().join("secrets");
     let nodes = ClusterConfig::default().nodes;
     assert!(bundles::make(&out, &nodes, Occasion::Renew).is_err(), "there is no cluster yet");
-    // A new volume of a container exists already, and is empty.
+    // Simulate a new container volume: an existing, empty directory.
     SecretDirectory::create(&bundles::operator(&out)).unwrap();
     let made = bundles::make(&out, &nodes[..2], Occasion::Create).unwrap();
     let before = of_bundle(&made.nodes[0].1, NODE).unwrap();

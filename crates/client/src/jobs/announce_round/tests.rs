@@ -1,4 +1,4 @@
-//! What a client concludes from the answers of three nodes.
+//! Tests of placement decisions in a three-node announcement round.
 
 use image_cloud_base::id::{Load, RequestId, Term};
 use image_cloud_base::protocol::status::Leadership;
@@ -32,7 +32,7 @@ fn answer(node: u16, load: f64) -> EncryptionResponse {
     }
 }
 
-/// The answer of a node that knows `coordinator` as the coordinator of `term`, and places the job on `placement`.
+/// Builds a response that reports `coordinator` for `term` and assigns the job to `placement`.
 fn knowing(node: u16, coordinator: u16, term: u64, placement: Option<u16>) -> EncryptionResponse {
     let leadership = Leadership { term: Term(term), node: NodeId(coordinator) };
     EncryptionResponse { coordinator: Some(leadership), placement: placement.map(NodeId), ..answer(node, 0.5) }

@@ -1,4 +1,4 @@
-//! An existing file keeps its kind, its mode and, without `--force`, its content.
+//! Tests that an existing file keeps its type, its mode and, without `--force`, its contents.
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
@@ -46,8 +46,7 @@ fn a_private_file_stays_private() {
     assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
 }
 
-/// A result that comes in pieces appears as a whole or not at all. Only the user can read it, even if it replaces a file that all could
-/// read.
+/// Chunked output appears atomically and is readable only by its owner, even when it replaces a world-readable file.
 #[test]
 fn a_private_result_may_come_in_pieces() {
     let directory = scratch();
@@ -86,7 +85,7 @@ fn a_link_stays_and_the_file_behind_it_is_replaced() {
     assert_eq!(fs::read_dir(at("real")).unwrap().count(), 2);
 }
 
-/// A pipe needs no `--force`, because writing into it destroys nothing.
+/// Writing to a pipe is not destructive, so it does not require `--force`.
 #[test]
 fn a_pipe_is_written_into() {
     let directory = scratch();
@@ -113,7 +112,6 @@ fn the_error_says_why_a_result_cannot_be_written() {
     assert!(matches!(Sink::check(directory.path(), Existing::Replace), Err(SinkError::Directory { .. })));
 }
 
-/// A name may be as long as the system allows.
 #[test]
 fn the_longest_name_can_be_written() {
     let directory = scratch();

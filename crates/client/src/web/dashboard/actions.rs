@@ -1,4 +1,4 @@
-//! What the buttons do to a running cluster.
+//! Fault injection actions for the live page's buttons.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,68 +11,68 @@ use serde::{Deserialize, Serialize};
 use super::frame::Frame;
 use crate::{Cluster, FailTarget, LinkFaults};
 
-/// How long a node fails.
+/// The duration of a simulated node failure.
 const FAILURE: Duration = Duration::from_secs(10);
-/// How much later the messages of a slow node arrive, and by how much that varies.
+/// The latency and jitter added to a slow node's messages.
 const DELAY_MS: u64 = 100;
 const JITTER_MS: u64 = 20;
 
-/// Kills a process, and says what becomes of it.
+/// A callback that kills a node's process and returns a status message.
 pub type Kill = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
 
-/// Which buttons the page has.
+/// The set of buttons on the page.
 #[derive(Clone, Default)]
 pub enum Buttons {
-    /// None: the page only shows.
+    /// No buttons: the page is read-only.
     #[default]
     None,
-    /// All buttons that work by asking the nodes; the one that kills a process only if this program can do that.
+    /// All API-based buttons, plus the kill button if a callback is provided.
     All(Option<Kill>),
 }
 
-/// What a button does.
+/// The fault that a button injects or clears.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum What {
-    /// Ends the process of a node, as a power cut does.
+    /// Kills a node's process, simulating a power failure.
     Kill,
-    /// The node ignores everything for a while.
+    /// Makes a node temporarily drop all messages.
     Fail,
-    /// No message passes between the node and the others.
+    /// Partitions a node from the others.
     CutOff,
-    /// The node's messages are late.
+    /// Delays a node's messages.
     Slow,
-    /// Removes the faults of all links.
+    /// Clears all link faults.
     Heal,
 }
 
-/// A button was pressed.
+/// A button press sent by the page.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Press {
     pub what: What,
-    /// The node that the button works on; none for `heal`, which works on all.
+    /// The target node. `None` for `heal`, which applies to all nodes.
     #[serde(default)]
     pub node: Option<NodeId>,
-    /// Whether the user has agreed to lose the majority.
+    /// Whether the user has confirmed an action that loses quorum.
     #[serde(default)]
     pub anyway: bool,
 }
 
-/// What came of pressing a button.
+/// The result of a button press.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The button has worked. The text says what was done.
+    /// The action succeeded, with a description.
     Done(String),
-    /// Nothing is done yet: the page must first ask the user this question.
+    /// The action needs confirmation, with the prompt to display.
     Ask(String),
-    /// The button has not worked. The text says why.
+    /// The action failed, with the reason.
     Failed(String),
 }
 
 impl Buttons {
-    /// The buttons that the page shows.
+    /// The actions that the page offers.
     pub fn names(&self) -> Vec<What> {
         match self {
             Buttons::None => Vec::new(),
@@ -83,7 +83,7 @@ impl Buttons {
         }
     }
 
-    /// Does what the button says. If that would cost the majority, asks the user first, unless the user has agreed already.
+    /// Performs the action. Requests confirmation first if it would lose quorum and has not been confirmed.
     pub async fn press(&self, press: Press, cluster: &Cluster, last: Option<&Frame>) -> Outcome {
         let Buttons::All(kill) = self else {
             return Outcome::Failed("this page only shows: `client dashboard --control` has buttons".to_owned());
@@ -120,11 +120,12 @@ fn outcome(result: Result<(), String>, done: &str) -> Outcome {
     result.map_or_else(Outcome::Failed, |()| Outcome::Done(done.to_owned()))
 }
 
-/// Cuts or slows the links of `node`, or heals all links if it is `None`. Tells this to all nodes that answer.
+/// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
+/// node.
 async fn links(cluster: &Cluster, node: Option<NodeId>, what: What) -> Result<(), String> {
     let reports = cluster.status().await;
     let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-    // Nodes that stand by have no links.
+    // Standby nodes have no network links.
     let nodes: Vec<NodeId> = statuses.filter(|status| !status.stands_by).map(|status| status.node).collect();
     if nodes.is_empty() {
         return Err(cluster.nobody_answers().to_string());
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
     use crate::ClientSettings;
 
-    /// This test asks no node anything: at its only address nobody listens.
+    /// No requests are sent, so the address does not need a listener.
     #[tokio::test]
     async fn the_user_is_asked_before_a_button_costs_the_majority() {
         let cluster = Cluster::new(ClientSettings::new(vec!["127.0.0.1:1".parse().unwrap()], 1)).unwrap();

@@ -1,4 +1,4 @@
-//! One moment of a cluster as the page shows it, and the rules that turn what is known into sentences and verdicts: **pure**.
+//! Pure view model for the live page: derives a frame's text and availability from an observation of the cluster.
 
 use std::collections::BTreeSet;
 
@@ -12,118 +12,118 @@ use serde::Serialize;
 
 use crate::observe::describe::{self, how_elected, who_leads};
 
-/// What is known of one node at one moment.
+/// The observed state of one node at a point in time.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// The node's id; `None` if it has never said who it is.
+    /// The node ID, or `None` if the node has never responded.
     pub node: Option<NodeId>,
-    /// The state that the node reports; `None` if it does not answer.
+    /// The reported state, or `None` if the node is unreachable.
     pub state: Option<NodeState>,
-    /// The node does not answer this program, but another node has just heard it.
+    /// The node is unreachable from this process, but a peer had recent contact with it.
     pub is_heard: bool,
-    /// The node was shut down by command.
+    /// The node was put on standby by a shutdown command.
     pub stands_by: bool,
-    /// The node does not vote.
+    /// The node is not a voter.
     pub is_outsider: bool,
-    /// The node believes that it leads.
+    /// The node reports the Raft leader role.
     pub leads: bool,
-    /// The node knows of no leader that a majority confirms.
+    /// The node has no leader that is confirmed by a quorum.
     pub is_without_quorum: bool,
     pub load: Option<Load>,
     pub jobs_per_s: Option<f64>,
     pub term: Option<Term>,
     /// How many committed entries the node has not applied yet.
     pub lag: Option<u64>,
-    /// The nodes that cannot hear this one, or that this one cannot hear.
+    /// Peers that this node is partitioned from, in either direction.
     pub cut: BTreeSet<NodeId>,
-    /// The nodes to which this node's messages are late, or get lost.
+    /// Peers to which this node's messages are delayed or dropped.
     pub slow: BTreeSet<NodeId>,
 }
 
-/// What is known of the cluster at one moment.
+/// The observed state of the cluster at a point in time.
 #[derive(Clone, Debug, Default)]
 pub struct Scene {
-    /// The time, in milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub at: u64,
-    /// When any node answered last, in milliseconds since 1970; `None` if none has.
+    /// Unix time in milliseconds of the last response from any node.
     pub heard: Option<u64>,
     pub nodes: Vec<Seen>,
-    /// The confirmed coordinator, as the nodes report it.
+    /// The confirmed coordinator reported by the nodes.
     pub coordinator: Option<Leadership>,
-    /// The last coordinator that was confirmed.
+    /// The most recently confirmed coordinator.
     pub last: Option<Leadership>,
-    /// How the last coordinator was elected.
+    /// The election that chose that coordinator.
     pub election: Option<ElectionResult>,
-    /// What users get.
+    /// Throughput and latency metrics.
     pub figures: Option<Figures>,
-    /// The answer of a node that refuses this program's calls.
+    /// The error from a node that rejects this client's requests.
     pub refusal: Option<String>,
-    /// A sentence for each node that has no coordinator while others have one, and for each warning of a node.
+    /// Node health warnings, plus one message for each node that has no coordinator while others do.
     pub problems: Vec<String>,
 }
 
-/// What users get at one moment.
+/// Throughput and latency at a point in time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Figures {
-    /// Answers a second.
+    /// Successful requests per second.
     pub per_s: f64,
-    /// Failed requests a second.
+    /// Failed requests per second.
     pub failed_per_s: f64,
-    /// Median latency in milliseconds.
+    /// p50 latency in milliseconds.
     pub typical_ms: Option<f64>,
-    /// 99th percentile of the latency in milliseconds.
+    /// p99 latency in milliseconds.
     pub slow_ms: Option<f64>,
 }
 
-/// One moment of a cluster, ready to be shown.
+/// A display-ready snapshot of the cluster.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Frame {
-    /// The place in the sequence of frames, from 1.
+    /// The 1-based sequence number.
     pub number: u64,
-    /// The time, in milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub at: u64,
-    /// When any node answered last, in milliseconds since 1970; `None` if none has.
+    /// Unix time in milliseconds of the last response from any node.
     pub heard: Option<u64>,
-    /// Who leads, since when, and why; or why nobody does.
+    /// The coordinator and why it was elected, or why there is none.
     pub headline: String,
-    /// More about the headline.
+    /// Details shown below the headline.
     pub details: String,
-    /// Whether anything can be written.
+    /// Whether writes are available.
     pub writes: Verdict,
-    /// Whether pictures are locked and labelled.
+    /// Whether image jobs are available.
     pub jobs: Verdict,
     pub nodes: Vec<NodeShown>,
-    /// The links that have a fault.
+    /// The faulty network links.
     pub links: Vec<LinkShown>,
-    /// What users get.
+    /// Throughput and latency metrics.
     pub figures: Option<Figures>,
-    /// The voters that the leader can reach, itself included.
+    /// The voters that the leader can reach, including itself.
     #[serde(skip)]
     pub agreeing: BTreeSet<NodeId>,
-    /// How many voters make a majority.
+    /// The quorum size.
     #[serde(skip)]
     pub needed: usize,
 }
 
-/// Whether something works.
+/// The availability of writes or jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Verdict {
     pub works: bool,
-    /// For example `Writes work`.
+    /// A short label, e.g. `Writes available`.
     pub text: String,
     pub why: String,
 }
 
-/// One node.
+/// A node as displayed on the page.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct NodeShown {
-    /// The node's id; `None` if it has never said who it is.
+    /// The node ID, or `None` if the node has never responded.
     pub node: Option<NodeId>,
-    /// Decides the shape and colour of the node.
+    /// Determines the node's shape and color.
     pub kind: Kind,
-    /// The node's state in one or two words.
+    /// A short state label.
     pub word: &'static str,
-    /// A remark on that state.
+    /// An optional annotation for the label.
     pub note: Option<&'static str>,
     pub load: Option<Load>,
     pub jobs_per_s: Option<f64>,
@@ -132,32 +132,32 @@ pub struct NodeShown {
     pub lag: Option<u64>,
 }
 
-/// The states that the page tells apart.
+/// The node states that the page distinguishes visually.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     Leader,
-    /// The node takes part, and does not lead.
+    /// An active follower.
     Active,
-    /// The node catches up, is stopping or does not vote.
+    /// Recovering, stopping or not a voter.
     Busy,
-    /// The node works, and is cut off from the majority.
+    /// Running, but partitioned from the majority.
     Cut,
-    /// The node does not answer, simulates a failure or stands by.
+    /// Unreachable, simulating a failure or on standby.
     Away,
 }
 
-/// A link that has a fault.
+/// A faulty network link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LinkShown {
     pub one: NodeId,
     pub other: NodeId,
-    /// Whether nothing passes; otherwise the link is slow.
+    /// Whether the link is cut rather than slow.
     pub is_cut: bool,
 }
 
 impl Seen {
-    /// Whether the node runs and could take part, whichever nodes hear it.
+    /// Whether the node is running and able to participate, regardless of partitions.
     fn is_here(&self) -> bool {
         self.is_heard || self.state.is_some_and(|state| state != NodeState::Failed) && !self.stands_by
     }
@@ -167,19 +167,19 @@ impl Seen {
     }
 }
 
-/// The nodes that could take part, in groups that hear one another.
+/// Groups the live nodes into network partitions.
 fn sides(nodes: &[Seen]) -> Vec<BTreeSet<NodeId>> {
     let here = nodes.iter().filter(|seen| seen.is_here());
     network_faults::sides(&here.filter_map(|seen| Some((seen.node?, seen.cut.clone()))).collect())
 }
 
 impl Frame {
-    /// Turns what is known into what the page shows.
+    /// Builds a frame from an observation.
     pub fn of(scene: Scene) -> Frame {
         let Scene { at, heard, nodes, coordinator, last, election, figures, refusal, problems } = scene;
         let voters: BTreeSet<NodeId> =
             nodes.iter().filter(|seen| !seen.is_outsider).filter_map(|seen| seen.node).collect();
-        // A node that has never said who it is counts, too.
+        // Include nodes whose ID is still unknown.
         let total = nodes.iter().filter(|seen| !seen.is_outsider).count();
         let needed = majority(total);
         let sides = sides(&nodes);
@@ -265,13 +265,13 @@ impl Frame {
         }
     }
 
-    /// Whether writes work now, and would not without that node.
+    /// Whether losing `node` would make writes unavailable.
     pub fn depends_on(&self, node: NodeId) -> bool {
         self.writes.works && self.agreeing.contains(&node) && self.agreeing.len() <= self.needed
     }
 }
 
-/// `1 node takes`, `3 nodes take`.
+/// Formats a node count: `1 node`, `3 nodes`.
 fn takes(nodes: usize) -> String {
     count(nodes as u64, "node takes", "nodes take")
 }
@@ -280,7 +280,7 @@ fn verdict(works: bool, what: &str, why: String) -> Verdict {
     Verdict { works, text: format!("{what} {}", if works { "work" } else { "wait" }), why }
 }
 
-/// The sentence that says which side of a partition has the majority.
+/// Describes which partition has the majority.
 fn partition_text(sides: &[BTreeSet<NodeId>], main: Option<&BTreeSet<NodeId>>) -> String {
     let named = |side: &BTreeSet<NodeId>| describe::nodes(&side.iter().copied().collect::<Vec<_>>());
     let Some(main) = main else {
@@ -366,7 +366,7 @@ mod tests {
         assert!(frame.writes.works && frame.depends_on(NodeId(2)) && !frame.depends_on(NodeId(3)));
     }
 
-    /// The page shows both sides, and says which one has the majority.
+    /// The page shows both partitions and identifies the majority.
     #[test]
     fn only_the_majority_side_of_a_partition_counts() {
         let cut = |id: u16, peers: &[u16]| Seen { cut: peers.iter().map(|peer| NodeId(*peer)).collect(), ..node(id) };

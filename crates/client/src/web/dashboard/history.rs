@@ -1,4 +1,4 @@
-//! What a page gets: numbered frames, and events.
+//! A bounded history of numbered frames and events, fetched incrementally by the page.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,41 +6,40 @@ use serde::Serialize;
 
 use super::frame::Frame;
 
-/// The most frames in one answer.
 const AT_ONCE: usize = 400;
 
-/// Two equal sentences within this time are about the same event.
+/// Identical messages within this window are treated as one event.
 const SAME_MS: u64 = 1000;
 
-/// Something that happened, as a sentence.
+/// A timestamped event description.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Sentence {
-    /// The time, in milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub at: u64,
     pub text: String,
 }
 
-/// Frames and events, both in order of time.
+/// Frames and events in chronological order.
 #[derive(Clone, Debug, Default)]
 pub struct Recent {
-    /// The number of the last frame.
+    /// The sequence number of the latest frame.
     last: u64,
     frames: VecDeque<Frame>,
     events: Vec<Sentence>,
 }
 
-/// What a page gets that has seen all earlier frames.
+/// An incremental update for the page.
 #[derive(Debug, Serialize)]
 pub struct News {
     pub frames: Vec<Frame>,
-    /// Whether there are more frames than fit into this answer.
+    /// Whether more frames are available.
     pub more: bool,
-    /// All events that are kept, in order of time.
+    /// All retained events, in chronological order.
     pub events: Vec<Sentence>,
 }
 
 impl Recent {
-    /// Adds a frame. Drops the oldest ones when there are more than `most`.
+    /// Appends a frame, evicting the oldest ones beyond `most`.
     pub fn push(&mut self, frame: Frame, most: usize) {
         self.last += 1;
         self.frames.push_back(Frame { number: self.last, ..frame });
@@ -49,8 +48,8 @@ impl Recent {
         }
     }
 
-    /// Adds events, and keeps the last `most`. They are sorted, because a node may report an event late. Duplicates are dropped, because
-    /// several nodes may report the same event.
+    /// Adds events and retains the latest `most`. Events are sorted because they may arrive late, and deduplicated
+    /// because several nodes may report the same one.
     pub fn tell(&mut self, events: impl IntoIterator<Item = Sentence>, most: usize) {
         self.events.extend(events);
         self.events.sort();
@@ -66,9 +65,9 @@ impl Recent {
         self.frames.back()
     }
 
-    /// What is new for a page that has seen the frames up to `number`.
+    /// Returns the frames after `number`, and all events.
     pub fn after(&self, number: u64) -> News {
-        // A page that is still open from an earlier run of the program has seen higher numbers than there are: it gets everything.
+        // A page left open from a previous process may be ahead of this history, so restart it from the beginning.
         let number = if number > self.last { 0 } else { number };
         let mut frames: Vec<Frame> =
             self.frames.iter().filter(|frame| frame.number > number).take(AT_ONCE + 1).cloned().collect();

@@ -1,4 +1,4 @@
-//! What a page shows beside the nodes: a lesson, and the button with which its reader goes on. The lesson waits for that button.
+//! The lesson panel of the live page, with the button that advances the lesson.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-/// The text of the last button. By this text the page knows that the program ends after it.
+/// The label of the final button. The page uses it to detect that the process is about to exit.
 pub const END: &str = "End";
 
-/// The state that a lesson and the page share. Clones are the same board.
+/// State shared between a lesson and the page. Clones refer to the same board.
 #[derive(Clone, Debug, Default)]
 pub struct Board(Arc<Inner>);
 
@@ -20,28 +20,28 @@ struct Inner {
     pressed: Notify,
 }
 
-/// What is on the board, in the form that the page gets.
+/// The board's contents, as sent to the page.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Shown {
-    /// The lesson; none on other pages.
+    /// The lesson, or `None` on pages without one.
     pub lesson: Option<Value>,
-    /// The text of the button that goes on; `None` while the lesson does not wait.
+    /// The label of the continue button, or `None` if the lesson is not waiting.
     pub go_on: Option<&'static str>,
 }
 
 impl Board {
-    /// Shows a lesson as it is now.
+    /// Publishes the lesson's current state.
     pub fn show(&self, lesson: &impl Serialize) {
         self.change(|shown| shown.lesson = serde_json::to_value(lesson).ok());
     }
 
-    /// Shows a button with this text, and waits until the reader presses it.
+    /// Shows a button with the given label and waits for the user to press it.
     pub async fn wait(&self, button: &'static str) {
         self.change(|shown| shown.go_on = Some(button));
         self.0.pressed.notified().await;
     }
 
-    /// Presses the button, if there is one. Further clicks on it do nothing.
+    /// Presses the button if one is shown. Repeated clicks are ignored.
     pub fn press(&self) {
         self.change(|shown| {
             if shown.go_on.take().is_some() {

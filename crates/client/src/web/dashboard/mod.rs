@@ -1,17 +1,19 @@
-//! The live page: who leads and why, whether writes and jobs work, every node, the last minute, and buttons that break things.
+//! The live dashboard: the coordinator and why it was elected, write and job availability, node states, a one-minute
+//! history, and fault injection buttons.
 //!
-//! This program runs outside the nodes and asks them all, because a failed node answers nothing. As long as an open page asks it for
-//! `/api/state`, [`watch`] looks at the nodes twice a second. A [`recorded`] run becomes the same kind of frames, and the page plays them.
+//! The server runs outside the cluster and polls every node, because a failed node cannot report its own state. While a
+//! page is requesting `/api/state`, [`watch`] polls the nodes twice per second. A [`recorded`] run is converted to the
+//! same frames and replayed.
 //!
-//! | file | what it is |
+//! | Module | Contents |
 //! |---|---|
-//! | [`frame`] | **pure**: what is known at one moment → sentences, verdicts, nodes as they are shown |
-//! | [`watch`], [`answers`] | looking at a running cluster; what the demo knows of its own requests |
-//! | [`recorded`] | a run directory → frames |
-//! | [`recent`] | frames and events as a page gets them |
-//! | [`buttons`] | kill, fail, cut off, slow, heal |
-//! | [`board`] | a lesson beside the nodes |
-//! | `page.html`, `style.css`, `script.js` | show a frame; they know no rules |
+//! | [`frame`] | Pure conversion of observations to display frames |
+//! | [`watch`], [`answers`] | Polling of a running cluster; the demo's request statistics |
+//! | [`recorded`] | Conversion of a run directory to frames |
+//! | [`recent`] | The frame and event history sent to the page |
+//! | [`buttons`] | Fault injection: kill, fail, partition, slow, heal |
+//! | [`board`] | The lesson panel |
+//! | `page.html`, `style.css`, `script.js` | Rendering only |
 
 pub mod actions;
 pub mod frame;
@@ -43,13 +45,13 @@ use super::{Files, Page};
 use crate::observe::LogTable;
 use crate::{ClientError, ClientSettings, Cluster};
 
-/// The port of the page, unless it is taken.
+/// The preferred port of the page.
 pub const PORT: u16 = 7010;
 
-/// How long to wait for a node's answer. A node that is away must not delay what the page shows of the others.
+/// The per-node query timeout. It is short so that an unreachable node does not delay updates.
 const PATIENCE: Duration = Duration::from_millis(700);
 
-/// How many entries of the log the page shows.
+/// The number of Raft log entries displayed.
 const LOG_ENTRIES: usize = 8;
 
 const FILES: Files = Files {
@@ -58,14 +60,14 @@ const FILES: Files = Files {
     script: concat!(include_str!("../common.js"), include_str!("script.js")),
 };
 
-/// The story of a run that has ended, with a last sentence that says where its report is.
+/// Appends the path of the full report to a finished run's summary.
 pub fn told_of(mut story: Vec<String>, run: &Path) -> Vec<String> {
     let report = run.join("report.html");
     story.push(format!("The whole report is {}", std::path::absolute(&report).unwrap_or(report).display()));
     story
 }
 
-/// Why there is no page.
+/// An error from starting the live page.
 #[derive(Debug, thiserror::Error)]
 pub enum LiveError {
     #[error("cannot serve the page: {0}")]
@@ -76,9 +78,9 @@ pub enum LiveError {
 
 /// Serves the page until dropped.
 pub struct LivePage {
-    /// The address to open, with the code.
+    /// The URL to open, including the access code.
     pub address: String,
-    /// What the page shows beside the nodes.
+    /// The lesson panel.
     pub board: Board,
     _page: Page,
     watching: Option<JoinHandle<()>>,
@@ -86,10 +88,10 @@ pub struct LivePage {
 }
 
 impl LivePage {
-    /// Shows another cluster from now on.
+    /// Switches the page to another cluster.
     ///
     /// # Errors
-    /// There can be no client with these settings.
+    /// Fails if the client settings are invalid.
     pub fn turn_to(&mut self, settings: ClientSettings) -> Result<(), LiveError> {
         let running = Running::of(settings, None, Buttons::None)?;
         let looks = running.watch.clone().run(running.cluster.clone(), None);
@@ -109,7 +111,7 @@ impl Drop for LivePage {
     }
 }
 
-/// What the page shows: a running cluster or a recorded run.
+/// The source of the page's frames.
 enum Source {
     Running(Running),
     Recorded(Recorded),
@@ -130,7 +132,7 @@ impl Running {
     }
 }
 
-/// What the page shows at the moment.
+/// State shared with the HTTP handlers.
 struct Shared {
     source: RwLock<Arc<Source>>,
     board: Board,
@@ -148,15 +150,15 @@ struct After {
     after: u64,
 }
 
-/// Answer of `/api/state`.
+/// The response body of `/api/state`.
 #[derive(Serialize)]
 struct State {
-    /// The present time, by the clock that dates the frames.
+    /// The current time on the clock that timestamps the frames.
     now: u64,
-    /// The name of a recorded run; `None` for a running cluster.
+    /// The ID of a recorded run, or `None` for a live cluster.
     run: Option<String>,
     buttons: Vec<What>,
-    /// The run in a few sentences.
+    /// The run summary.
     story: Vec<String>,
     #[serde(flatten)]
     board: Shown,
@@ -164,11 +166,11 @@ struct State {
     news: News,
 }
 
-/// Serves the page of a running cluster. Must be called inside a tokio runtime. `answers` has what users get, if this program knows that
-/// because it sends the requests itself.
+/// Serves the page for a running cluster. Must be called within a Tokio runtime. Pass `answers` if this process
+/// generates the load and measures it.
 ///
 /// # Errors
-/// No port is free, or there can be no client with these settings.
+/// Fails if no port is free or the client settings are invalid.
 pub fn open(
     port: u16,
     settings: ClientSettings,
@@ -182,10 +184,10 @@ pub fn open(
     Ok(page)
 }
 
-/// Serves the page of a recorded run.
+/// Serves the page for a recorded run.
 ///
 /// # Errors
-/// No port is free.
+/// Fails if no port is free.
 pub fn open_recorded(port: u16, run: Recorded) -> Result<LivePage, LiveError> {
     Ok(serve(port, Source::Recorded(run))?)
 }
@@ -226,7 +228,7 @@ async fn state(shared: web::Data<Shared>, query: web::Query<After>) -> HttpRespo
     })
 }
 
-/// The last entries of the nodes' logs. The page asks for them only while they are unfolded.
+/// Returns the nodes' log tails. The page requests them only while the log section is expanded.
 async fn log(shared: web::Data<Shared>) -> HttpResponse {
     let source = shared.source();
     let Source::Running(Running { runtime, cluster, .. }) = &*source else {
@@ -248,8 +250,8 @@ async fn press(shared: web::Data<Shared>, press: web::Json<Press>) -> HttpRespon
     let Source::Running(Running { runtime, .. }) = &*source else {
         return HttpResponse::Ok().json(Outcome::Failed("a recorded run cannot be changed".to_owned()));
     };
-    // Run this on the program's runtime, to which the connections to the nodes belong. There it is also finished if the page is closed
-    // meanwhile.
+    // Spawn on the main runtime, which owns the node connections. This also lets the action finish if the page is
+    // closed.
     let source = source.clone();
     let pressing = runtime.spawn(async move {
         let Source::Running(Running { watch, cluster, buttons, .. }) = &*source else { return None };

@@ -1,5 +1,5 @@
-//! Looks at a running cluster while a page is open, and keeps the last minute. All pages share these looks, so several cost the nodes no
-//! more than one.
+//! Polls a running cluster while a page is open and retains one minute of history. All pages share one poller, so extra
+//! pages add no load on the nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,21 +19,21 @@ use super::request_stats::Answers;
 use crate::Cluster;
 use crate::observe::{Look, NodeOverview, Observer, Overview, describe};
 
-/// Time between two looks at the cluster.
 const EVERY: Duration = Duration::from_millis(500);
-/// A page that has not asked for this long counts as closed. Browsers let a page in the background ask once a second.
+/// A page that has sent no request for this long is considered closed. Browsers throttle background pages to one
+/// request per second.
 const CLOSED_AFTER: Duration = Duration::from_secs(5);
-/// How many frames and events are kept.
+/// History capacity.
 const FRAMES: usize = 125;
 const EVENTS: usize = 100;
-/// A node that another one has heard within this time counts as running, even if it does not answer this program.
+/// A node is considered live if a peer had contact with it within this window, even if this process cannot reach it.
 const JUST_HEARD_MS: u64 = 300;
-/// If a node has heard nothing from another for this long, the link between them counts as cut.
+/// A network link is considered cut after this long without a heartbeat.
 const NOT_HEARD_MS: u64 = 1500;
-/// How many looks the number of jobs per second is measured over.
+/// The number of polls over which job throughput is averaged.
 const RATE_LOOKS: usize = 5;
 
-/// The last minute of a running cluster.
+/// The poller and one-minute history of a running cluster.
 #[derive(Debug, Default)]
 pub struct Watch {
     recent: Mutex<Recent>,
@@ -46,8 +46,7 @@ impl Watch {
         self.recent.lock()
     }
 
-    /// What is new for a page that has seen the frames up to `after`. As long as a page calls this, [`run`](Self::run) looks at the
-    /// cluster.
+    /// Returns the frames after `after`. Each call keeps [`run`](Self::run) polling.
     pub fn news(&self, after: u64) -> News {
         *self.asked.lock() = now();
         self.wake.notify_one();
@@ -58,12 +57,12 @@ impl Watch {
         self.recent().last().cloned()
     }
 
-    /// Adds an event that happens now.
+    /// Adds an event with the current timestamp.
     pub fn tell(&self, text: String) {
         self.recent().tell([Sentence { at: unix_millis(), text }], EVENTS);
     }
 
-    /// Looks at the cluster while a page is open. Never returns: drop the future to end it.
+    /// Polls the cluster while a page is open. Never returns; drop the future to stop it.
     pub async fn run(self: Arc<Self>, cluster: Cluster, answers: Option<Answers>) {
         let mut looker = Looker { observer: Observer::new(cluster.clone()), cluster, answers, known: Known::default() };
         let mut ticks = tokio::time::interval(EVERY);
@@ -88,13 +87,13 @@ struct Looker {
     known: Known,
 }
 
-/// What is remembered between looks.
+/// State carried between polls.
 #[derive(Default)]
 struct Known {
     heard: Option<u64>,
     coordinator: Option<Leadership>,
     election: Option<ElectionResult>,
-    /// How many jobs each node had done, at each of the last looks.
+    /// Recent samples of each node's completed job count.
     done: BTreeMap<NodeId, VecDeque<(Moment, u64)>>,
     answering: BTreeSet<NodeId>,
 }
@@ -116,7 +115,7 @@ impl Looker {
                 self.known.election = Some(result);
             }
         }
-        // If the winner has restarted since, it has forgotten its election. The ledger still has it.
+        // A restart clears the winner's event history, so fall back to the ledger's record of the election.
         let is_explained = self.known.election.as_ref().map(|result| result.coordinator) == self.known.coordinator;
         if overview.coordinator.is_some() && !is_explained {
             let elections = self.cluster.elections().await.unwrap_or_default();
@@ -151,7 +150,7 @@ impl Looker {
 }
 
 impl Known {
-    /// Returns a sentence for each node that has stopped answering since the last look.
+    /// Returns a message for each node that has become unreachable since the last poll.
     fn gone_silent(&mut self, overview: &Overview) -> impl Iterator<Item = String> {
         let answering = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
         let before = std::mem::replace(&mut self.answering, answering);
@@ -164,7 +163,7 @@ impl Known {
             let is_heard = row.last_seen_ms.is_some_and(|age| age < JUST_HEARD_MS);
             return Seen { node: row.node, is_heard, load: None, ..Seen::default() };
         };
-        // Only nodes that take part are expected to hear one another.
+        // Only active members are expected to exchange heartbeats.
         let takes_part =
             |status: &NodeStatus| status.state == NodeState::Active && !status.stands_by && !status.is_outsider;
         let statuses = || overview.nodes.iter().filter_map(|row| row.status.as_ref());
@@ -194,7 +193,7 @@ impl Known {
 
     fn rate(&mut self, status: &NodeStatus, at: Moment) -> Option<f64> {
         let looks = self.done.entry(status.node).or_default();
-        // A node that was started again counts from 0.
+        // The counter resets when a node restarts.
         if looks.back().is_some_and(|(_, done)| *done > status.jobs_done) {
             looks.clear();
         }
@@ -208,8 +207,8 @@ impl Known {
     }
 }
 
-/// Estimates the figures from the nodes' reports. By Little's law, the mean time of a job is the number of jobs at the nodes, divided by
-/// the jobs that are done per second.
+/// Estimates the metrics from the nodes' statuses. By Little's law, mean latency is the number of jobs in flight
+/// divided by the throughput.
 fn figures(overview: &Overview, nodes: &[Seen]) -> Figures {
     let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
     let present: f64 = statuses.map(|status| f64::from(status.load) * f64::from(status.workers)).sum();

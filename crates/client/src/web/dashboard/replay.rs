@@ -1,5 +1,5 @@
-//! A recorded run as frames, which the page plays like a running cluster. [`Recorded::read`] reads the files; what follows from them is
-//! **pure** ([`play`]).
+//! Converts a recorded run to frames, which the page replays like a live cluster. [`Recorded::read`] does the I/O, and
+//! [`play`] is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,13 +20,13 @@ use crate::observe::describe;
 
 const REPORT: &str = "report.json";
 const EVENTS: &str = "events.jsonl";
-/// The version of the report's format that is read here.
+/// The supported report schema version.
 const SCHEMA_VERSION: u64 = 1;
-/// Time between two frames while nothing happens. It is longer in a run that would have more frames than `FRAMES`.
+/// The interval between frames when there are no events. It is increased for runs that would exceed `FRAMES`.
 const STEP_MS: u64 = 250;
 const FRAMES: u64 = 4000;
 
-/// Why a run cannot be shown.
+/// An error from loading a recorded run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(
@@ -42,7 +42,7 @@ pub enum RunError {
     OtherFormat { path: PathBuf, found: String },
 }
 
-/// The fields of the report that are needed here.
+/// The subset of the report needed for replay.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Report {
     run: Run,
@@ -76,17 +76,17 @@ struct Second {
 #[derive(Clone, Debug)]
 pub struct Recorded {
     pub id: String,
-    /// The run in a few sentences.
+    /// The run summary.
     pub story: Vec<String>,
     /// All frames and events of the run.
     pub recent: Recent,
 }
 
 impl Recorded {
-    /// Reads the directory of a run.
+    /// Loads a run directory.
     ///
     /// # Errors
-    /// The directory has no run, or a file of it is damaged or has another format: the text names it.
+    /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
     pub fn read(directory: &Path) -> Result<Recorded, RunError> {
         let text = |name: &str| {
             let path = directory.join(name);
@@ -121,17 +121,17 @@ impl Recorded {
     }
 }
 
-/// What the events so far say of a node.
+/// A node's state, reconstructed from its events so far.
 #[derive(Default)]
 struct Track {
-    /// The number of its last event.
+    /// The sequence number of its last event.
     last: u64,
     state: Option<NodeState>,
     seen: Seen,
     faults: Vec<LinkFault>,
 }
 
-/// Turns a run into frames.
+/// Converts a run to frames.
 pub fn play(report: &Report, mut events: Vec<Event>) -> Recent {
     events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
     let load_began = report.run.started_unix_ms;
@@ -143,7 +143,7 @@ pub fn play(report: &Report, mut events: Vec<Event>) -> Recent {
     let told = |event: &Event| Some(Sentence { at: event.at_unix_ms, text: describe::told(event)? });
     let mut recent = Recent::default();
     recent.tell(events.iter().filter_map(told), FRAMES as usize);
-    // Each event has a frame of its own, so that the user can step to it.
+    // Give each event its own frame, so that the user can step to it.
     let happened = events.iter().filter(|event| told(event).is_some()).map(|event| event.at_unix_ms);
     let moments: BTreeSet<u64> =
         (begin..=end).step_by(step as usize).chain(happened.take(FRAMES as usize)).chain([end]).collect();
@@ -157,13 +157,13 @@ pub fn play(report: &Report, mut events: Vec<Event>) -> Recent {
             if let EventKind::Elected(result) = &event.what
                 && result.coordinator.is_later_than(coordinator)
             {
-                // A killed coordinator reports nothing itself. The election of its successor tells that it is gone.
+                // A killed coordinator emits no event, so infer its failure from its successor's election.
                 if let Some(lost) =
                     result.vacancy.filter(|lost| !result.cause.is_hand_over() && lost.node != event.node)
                     && let Some(track) = nodes.get_mut(&lost.node)
                 {
-                    // Each new process numbers its events anew. So if the next event of this node has no higher number, it was killed, and
-                    // is away until then.
+                    // Sequence numbers reset on restart. If the node's next event does not have a higher number, the
+                    // node was killed and is down until that event.
                     let next = later.iter().find(|event| event.node == lost.node);
                     if next.is_none_or(|next| next.seq <= track.last) {
                         *track = Track::default();
@@ -262,7 +262,7 @@ mod tests {
         })
     }
 
-    /// Node 1 is killed and starts again. Node 2 runs on: the others only believe that it is lost, because the machine is busy.
+    /// Node 1 is killed and restarted. Node 2 keeps running but is falsely suspected because the machine is busy.
     #[test]
     fn a_killed_node_is_away_until_its_next_event() {
         let active =

@@ -1,4 +1,4 @@
-//! What users get from a cluster, as counted by a program that sends the requests itself.
+//! Client-side throughput and latency statistics, recorded by the load generator.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::frame::Figures;
 
-/// How long a result is kept.
+/// The sliding window for live metrics.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// When each result came, with its latency; `None` for a failed request.
+/// Completion times and latencies. A latency of `None` marks a failed request.
 type Results = VecDeque<(Moment, Option<Duration>)>;
 
-/// The results of a run's requests: those of the last second, and totals of all. Clones share one state.
+/// Request statistics for a run: a one-second sliding window and overall totals. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct Answers(Arc<Mutex<Tally>>);
 
@@ -25,15 +25,15 @@ struct Tally {
     recent: Results,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
-    /// When the last answer came.
+    /// When the last response arrived.
     last: Option<Moment>,
     longest_silence: Duration,
-    /// The run in a few sentences, once it has ended.
+    /// The final summary, set when the run ends.
     story: Vec<String>,
 }
 
 impl Answers {
-    /// Records the result of one request: which node answered, and the latency; `None` if the request failed.
+    /// Records the responding node and latency of a request, or `None` if it failed.
     pub fn note(&self, answer: Option<(NodeId, Duration)>) {
         let at = now();
         let mut tally = self.tally(at);
@@ -47,7 +47,7 @@ impl Answers {
         tally.longest_silence = tally.longest_silence.max(at.since(before));
     }
 
-    /// The figures of the last second.
+    /// Returns the metrics for the last second.
     pub fn figures(&self) -> Figures {
         let recent = self.tally(now()).recent.clone();
         let mut latencies: Vec<Duration> = recent.iter().filter_map(|(_, latency)| *latency).collect();
@@ -66,12 +66,12 @@ impl Answers {
         }
     }
 
-    /// Ends the run. From now on the page shows `story`.
+    /// Ends the run and sets the summary that the page displays.
     pub fn end(&self, story: Vec<String>) {
         self.tally(now()).story = story;
     }
 
-    /// The run in a few sentences, as far as it has come.
+    /// Returns the final summary, or a progress summary while the run is active.
     pub fn story(&self) -> Vec<String> {
         let tally = self.tally(now());
         if !tally.story.is_empty() {

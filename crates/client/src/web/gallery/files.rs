@@ -1,4 +1,4 @@
-//! The locked pictures that lie in a directory.
+//! Scans a directory for sealed images.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -12,24 +12,24 @@ use parking_lot::Mutex;
 
 use crate::SealedFile;
 
-/// How many locked pictures are found, the newest first.
+/// The maximum number of sealed images returned. The newest take priority.
 const MOST: usize = 2_000;
 
-/// How many files are looked at.
+/// The maximum number of files inspected.
 const MOST_FILES: usize = 20_000;
 
-/// How many of its first bytes show whether a file is a locked picture.
+/// The number of leading bytes needed to recognize a sealed image.
 const BEGINNING: u64 = 64;
 
-/// A directory, and what was found there.
+/// A caching scanner for one directory.
 pub struct Files {
     directory: PathBuf,
     limits: Limits,
-    /// What was found in each file. Unchanged files are not read again for each look at the page.
+    /// Scan results by path, so that unchanged files are not reread on every poll.
     cache: Mutex<BTreeMap<PathBuf, Known>>,
 }
 
-/// What was found in a file. Of a locked picture only the header is kept.
+/// The scan result for one file. Only the header of a sealed image is cached.
 #[derive(Clone)]
 struct Known {
     bytes: u64,
@@ -46,11 +46,8 @@ impl Files {
         &self.directory
     }
 
-    /// The locked pictures and their paths, newest first. Copies that other software has re-encoded are not found: for that, every picture
-    /// would have to be decoded.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
+    /// Returns the sealed images and their paths, newest first. Copies re-encoded by other software are not detected,
+    /// since that would require decoding every image.
     pub fn locked(&self) -> io::Result<Vec<(PathBuf, SealedFile)>> {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = fs::read_dir(&self.directory)?
             .filter_map(|entry| {
@@ -76,7 +73,7 @@ impl Files {
     }
 }
 
-/// Returns `None` if the file is no locked picture, or cannot be read.
+/// Returns `None` if the file is unreadable or is not a sealed image.
 fn header_of(path: &Path, limits: &Limits) -> Option<SealedFile> {
     let mut beginning = Vec::new();
     File::open(path).ok()?.take(BEGINNING).read_to_end(&mut beginning).ok()?;

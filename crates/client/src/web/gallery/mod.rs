@@ -1,8 +1,8 @@
-//! The gallery of `client serve`. It shows what waits for the user's answer, the locked pictures that the user may open, and the user's own
-//! pictures with who opened them when.
+//! The web gallery of `client serve`. It shows pending requests and offers, received images, and the user's own images
+//! with their view history.
 //!
-//! Only opening a picture costs something: a view. The user's journal keeps the id of that request until the page says that the picture was
-//! seen or saved. So whatever happens before, a reload, a closed dialog or a killed browser, the picture opens again at no cost.
+//! Opening an image spends a view. The journal retains the request ID until the page confirms that the image was
+//! displayed or saved. Until then, reopening is free, even after a reload, a closed dialog or a browser crash.
 
 mod files;
 mod owned_images;
@@ -48,31 +48,32 @@ const FILES: super::Files = super::Files {
     script: concat!(include_str!("../common.js"), include_str!("script.js")),
 };
 
-/// The formats that browsers can show. Other files can only be saved.
+/// Formats that browsers can display. Others can only be downloaded.
 const DRAWN: [Format; 6] = [Format::Png, Format::Jpeg, Format::WebP, Format::Avif, Format::Gif, Format::Bmp];
 
-/// How many pictures the cluster is asked about at the same time.
+/// The maximum number of concurrent rights queries.
 const AT_ONCE: usize = 16;
 
-/// The user whose pictures are shown, and where they are.
+/// The shared state of one user's gallery.
 pub struct Gallery {
     person: Arc<Person>,
     limits: Limits,
     files: Files,
-    /// Held while a picture is being opened: two clicks are one view. The user's journal blocks its thread, so all that use it wait here.
+    /// Serializes opens, so that a double click spends one view. The journal's file lock blocks its thread, so all
+    /// journal users wait here first.
     opening: tokio::sync::Mutex<()>,
-    /// How many bytes have arrived of each offer that is being fetched.
+    /// Bytes received for each offer being downloaded.
     fetching: Mutex<BTreeMap<u64, u64>>,
     connections: p2p::Connections,
-    /// Held while a preview is made.
+    /// Serializes preview generation.
     drawing: tokio::sync::Mutex<()>,
-    /// What the next link sends.
+    /// Renditions staged for the next share link.
     copies: Mutex<BTreeMap<u64, SentCopy>>,
     next_copy: AtomicU64,
 }
 
 impl Gallery {
-    /// Shows the locked pictures of `directory` as those that the user may open, and writes newly locked ones there.
+    /// Creates a gallery that lists the sealed images in `directory` and saves newly sealed ones there.
     pub fn new(person: Arc<Person>, directory: &Path, limits: &Limits) -> Gallery {
         let files = Files::new(directory.to_owned(), limits.clone());
         Gallery {
@@ -88,10 +89,7 @@ impl Gallery {
         }
     }
 
-    /// Serves the gallery as [`Page::open`] does.
-    ///
-    /// # Errors
-    /// As there.
+    /// Starts serving the gallery. See [`Page::open`].
     pub fn open(self, port: u16) -> io::Result<Page> {
         let most = usize::try_from(self.limits.original_bytes).unwrap_or(usize::MAX);
         let gallery = Data::new(self);
@@ -119,14 +117,14 @@ impl Gallery {
         })
     }
 
-    /// The locked pictures of the directory.
+    /// Returns the sealed images in the gallery directory.
     async fn locked(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedFile)>, Error> {
         let gallery = self.clone();
         let cannot_read = |error| refused(format!("cannot read {}: {error}", self.files.directory().display()));
         web::block(move || gallery.files.locked()).await?.map_err(cannot_read)
     }
 
-    /// The locked pictures of this cluster, each once.
+    /// Returns the sealed images that belong to this cluster, deduplicated.
     async fn of_cluster(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedFile)>, Error> {
         let mut seen = BTreeSet::new();
         let mut locked = self.locked().await?;
@@ -135,7 +133,7 @@ impl Gallery {
         Ok(locked)
     }
 
-    /// The header of a picture, as kept on this machine or from the file in the directory.
+    /// Loads an image's header from the catalog or the gallery directory.
     async fn header(self: &Arc<Self>, image: ImageId) -> Result<SealedFile, Error> {
         let kept = self.person.identity.picture(image).map_err(refused)?;
         if let Some(file) = kept.and_then(|kept| SealedFile::of_kept(&kept, self.limits.clone())) {
@@ -147,14 +145,14 @@ impl Gallery {
             .ok_or_else(|| ErrorNotFound("this picture was locked elsewhere, and its file is not here"))
     }
 
-    /// Opens one of the user's own pictures.
+    /// Opens one of the user's own images.
     async fn open_own(self: &Arc<Self>, image: ImageId) -> Result<Vec<u8>, Error> {
         let file = self.whole(image).await?;
         let _alone = self.opening.lock().await;
         self.person.open_own(&file).await.map_err(refused)
     }
 
-    /// A picture with its file: in the directory, or where it was written when it was locked.
+    /// Loads a complete sealed file from the gallery directory or the path in the catalog.
     async fn whole(self: &Arc<Self>, image: ImageId) -> Result<SealedFile, Error> {
         let found = self.locked().await?.into_iter().find(|(_, file)| file.image == image).map(|(path, _)| path);
         let kept = self.person.identity.picture(image).map_err(refused)?.and_then(|kept| kept.file);
@@ -166,7 +164,7 @@ impl Gallery {
     }
 }
 
-/// The error answer of a call, with the same text that the commands print.
+/// Converts an error to an HTTP error with the same message as the CLI.
 fn refused(error: impl Debug + Display + 'static) -> Error {
     ErrorConflict(error)
 }
@@ -178,11 +176,11 @@ struct Inbox {
     user: UserId,
     name: String,
     letters: Vec<ReadLetter>,
-    /// The largest picture that may be locked.
+    /// The maximum size of an image to seal.
     largest_bytes: u64,
 }
 
-/// The requests and offers that nobody has answered yet.
+/// Lists pending requests and offers.
 async fn letters(gallery: Data<Gallery>) -> Answered<Inbox> {
     let person = &gallery.person;
     let mut letters = person.letters().await.map_err(refused)?;
@@ -191,7 +189,7 @@ async fn letters(gallery: Data<Gallery>) -> Answered<Inbox> {
     Ok(Json(Inbox { user, name, letters, largest_bytes: gallery.limits.original_bytes }))
 }
 
-/// Answers a request or an offer.
+/// Responds to a request or an offer.
 async fn answer(gallery: Data<Gallery>, Json(request): Json<LetterRequest>) -> Answered<LetterAnswer> {
     gallery.person.write(&request).await.map(Json).map_err(refused)
 }
@@ -201,7 +199,7 @@ struct Offer {
     number: u64,
 }
 
-/// Fetches an offered picture into the directory, and returns its file name there.
+/// Downloads an offered image into the gallery directory and returns its file name.
 async fn fetch(gallery: Data<Gallery>, Query(offer): Query<Offer>) -> Answered<String> {
     let person = &gallery.person;
     let letter = person.letter(offer.number).await.map_err(refused)?;
@@ -216,25 +214,25 @@ async fn fetch(gallery: Data<Gallery>, Query(offer): Query<Offer>) -> Answered<S
     Ok(Json(shown(&place.map_err(refused)?)))
 }
 
-/// How many bytes of an offered picture have arrived.
+/// Returns the number of bytes downloaded for an offer.
 async fn fetched(gallery: Data<Gallery>, Query(offer): Query<Offer>) -> Json<u64> {
     let fetching = gallery.fetching.lock();
     Json(fetching.get(&offer.number).copied().unwrap_or_default())
 }
 
-/// A locked picture of another user.
+/// A sealed image owned by another user.
 #[derive(Serialize)]
 struct Picture {
     image: ImageId,
     file: String,
     changed: Option<Date>,
-    /// The owner's name; `None` if the user has no right to the picture, because strangers do not learn whose it is.
+    /// The owner's name. `None` if the user has no right to the image, since the owner is not disclosed to other users.
     owner: Option<String>,
     right: Option<Right>,
     expires: Option<Date>,
-    /// Whether the picture opens at no cost, because it was opened and not seen.
+    /// Whether the image was opened but never displayed, so reopening it is free.
     is_unseen: bool,
-    /// The name of the original, if its owner's program has told it.
+    /// The original file name, if the owner's client provided it.
     name: Option<String>,
     albums: Vec<String>,
     has_preview: bool,
@@ -242,11 +240,11 @@ struct Picture {
 
 #[derive(Deserialize)]
 struct Newest {
-    /// How many files are looked at; all without it.
+    /// The maximum number of files to query, newest first. Unlimited if absent.
     first: Option<usize>,
 }
 
-/// The locked pictures of others.
+/// Lists the sealed images owned by other users.
 async fn pictures(gallery: Data<Gallery>, Query(Newest { first }): Query<Newest>) -> Answered<Vec<Picture>> {
     let (person, mut here) = (&gallery.person, gallery.of_cluster().await?);
     here.truncate(first.unwrap_or(usize::MAX));
@@ -256,7 +254,7 @@ async fn pictures(gallery: Data<Gallery>, Query(Newest { first }): Query<Newest>
             Ok(Look { owned: Some(_), .. }) => Ok(None),
             Ok(look) => Ok(Some((name, file.image, Some(look)))),
             Err(error) if error.refusal() == Some(ProblemCode::Denied) => Ok(Some((name, file.image, None))),
-            // Nobody can open this picture any more, for example because its key was retired.
+            // The image can no longer be opened, e.g. because its key was retired.
             Err(error) if error.refusal().is_some_and(|code| !code.is_worth_a_retry()) => Ok(None),
             Err(error) => Err(refused(error)),
         }
@@ -266,7 +264,7 @@ async fn pictures(gallery: Data<Gallery>, Query(Newest { first }): Query<Newest>
     let owners = found.iter().filter_map(|(_, _, look)| Some(look.as_ref()?.owner));
     let names = person.names(owners).await.map_err(refused)?;
     let picture = |((file, changed), image, look): ((String, Option<Date>), ImageId, Option<Look>)| {
-        // Whoever may not open the picture any more does not see its preview either.
+        // Hide the preview once access is revoked.
         let may_see = look.as_ref().and_then(|look| look.right).is_some_and(|right| !right.is_revoked);
         let glimpse = person.identity.glimpse(image).filter(|_| may_see).unwrap_or_default();
         Picture {
@@ -279,7 +277,7 @@ async fn pictures(gallery: Data<Gallery>, Query(Newest { first }): Query<Newest>
             owner: look.as_ref().map(|look| names.of(look.owner)),
             right: look.as_ref().and_then(|look| look.right),
             expires: look.and_then(|look| look.expires),
-            // Where the journal cannot be read, opening the picture says why.
+            // A journal read error is reported when the image is opened.
             is_unseen: person.has_unseen(image).unwrap_or(false),
         }
     };
@@ -292,7 +290,7 @@ struct Wanted {
     views: u64,
 }
 
-/// Asks the owner of a picture for views.
+/// Requests views from an image's owner.
 async fn request(gallery: Data<Gallery>, Query(wanted): Query<Wanted>) -> Answered<LetterAnswer> {
     let file = gallery.header(wanted.image).await?;
     gallery.person.request_views(&file, wanted.views).await.map(Json).map_err(refused)
@@ -303,17 +301,17 @@ struct Opening {
     image: ImageId,
 }
 
-/// Spends a view, unless one was spent for which the picture has not been seen, and returns the original.
+/// Spends a view, or resumes a pending one, and returns the original.
 async fn open(gallery: Data<Gallery>, Query(opening): Query<Opening>) -> Result<HttpResponse, Error> {
     let file = gallery.whole(opening.image).await?;
-    // No view is spent on a damaged copy.
+    // Do not spend a view on a corrupt file.
     file.check().map_err(refused)?;
     let _alone = gallery.opening.lock().await;
     let mut opened = gallery.person.open_picture(&file).await.map_err(refused)?;
     let original = std::mem::take(&mut opened.original);
     let left = opened.right.map_or_else(String::new, |right| right.left.to_string());
     let name = utf8_percent_encode(&safe_file_name(&opened.released.name, &original), NON_ALPHANUMERIC).to_string();
-    // The type comes from the content of the file, not from what its owner says.
+    // Detect the type from the contents instead of trusting the owner's media type.
     let drawn = Format::of(&original).filter(|format| DRAWN.contains(format));
     Ok(HttpResponse::Ok()
         .content_type(drawn.map_or("application/octet-stream", Format::media_type))
@@ -324,19 +322,19 @@ async fn open(gallery: Data<Gallery>, Query(opening): Query<Opening>) -> Result<
         .body(original))
 }
 
-/// The page has shown the picture, or the user has saved it.
+/// Records that the page displayed the image or the user saved it.
 async fn seen(gallery: Data<Gallery>, Query(opening): Query<Opening>) -> Answered<()> {
     let _alone = gallery.opening.lock().await;
     gallery.person.mark_seen(opening.image).map(Json).map_err(refused)
 }
 
-/// When a file was last changed.
+/// Returns a file's modification time.
 fn changed(path: &Path) -> Option<Date> {
     let since = path.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(Date(u64::try_from(since.as_millis()).ok()?))
 }
 
-/// The name of a file, as people see it.
+/// Returns a path's file name for display.
 fn shown(path: &Path) -> String {
     path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned())
 }

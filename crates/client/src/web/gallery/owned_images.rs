@@ -1,4 +1,4 @@
-//! The user's own pictures: who may open them, and who has.
+//! Gallery handlers for the user's own images: recipients and view history.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,20 +14,20 @@ use crate::api::fresh_id;
 use crate::keystore::{KeptPicture, OriginalHash};
 use crate::sharing::{OwnLink, PeopleError};
 
-/// How many of the last entries in a picture's audit chain are searched for views.
+/// The number of recent audit entries searched for views.
 const ENTRIES: u64 = 100;
 
-/// A picture of the user's own.
+/// The gallery card for an image that the user owns.
 #[derive(Serialize)]
 pub struct Own {
     image: ImageId,
     name: Option<String>,
-    /// The locked file, if it is still where it was written.
+    /// The sealed file's name, if it still exists.
     file: Option<String>,
     albums: Vec<String>,
     changed: Option<Date>,
     expires: Option<Date>,
-    /// All that was locked from the same original: one picture for users, and one for each link.
+    /// All images sealed from the same original: one for registered users and one per share link.
     locked: Vec<Locked>,
     readers: Vec<Reader>,
 }
@@ -44,13 +44,13 @@ struct Reader {
     name: String,
     image: ImageId,
     right: Right,
-    /// Whether this reader has a link.
+    /// Whether the recipient is a share link.
     is_link: bool,
-    /// The link, if it works.
+    /// The share link's URL, if it is active.
     url: Option<String>,
 }
 
-/// The user's own pictures.
+/// Lists the user's own images.
 pub async fn own(gallery: Data<Gallery>) -> Answered<Vec<Own>> {
     let person = &gallery.person;
     let images = person.images(&gallery.limits).await.map_err(refused)?;
@@ -92,7 +92,7 @@ pub async fn own(gallery: Data<Gallery>) -> Answered<Vec<Own>> {
     Ok(Json(join(cards.collect())))
 }
 
-/// Joins the cards of what was locked for links with that of the picture from the same original.
+/// Merges each share link's card into the card with the same original.
 fn join(mut cards: Vec<(Own, Option<OriginalHash>, bool)>) -> Vec<Own> {
     cards.sort_by_key(|(_, _, is_for_link)| *is_for_link);
     let mut places: BTreeMap<OriginalHash, usize> = BTreeMap::new();
@@ -126,11 +126,11 @@ pub struct About {
 pub struct View {
     who: String,
     at: Date,
-    /// How many views were leased, that is, paid in advance; `None` for one view that was opened with the cluster.
+    /// The number of views leased, or `None` for a single online view.
     leased: Option<u64>,
 }
 
-/// Who opened one of the user's own pictures, and when; newest first.
+/// Lists the views of one of the user's images, newest first.
 pub async fn views(gallery: Data<Gallery>, Query(about): Query<About>) -> Answered<Vec<View>> {
     let (person, file) = (&gallery.person, gallery.header(about.image).await?);
     let after = file.look(about.entries.saturating_sub(ENTRIES));
@@ -154,7 +154,7 @@ pub struct OfReader {
     reader: UserId,
 }
 
-/// Takes back all views that a reader has left of one of the user's own pictures. A link to this picture alone is over then.
+/// Revokes a recipient's remaining views of an image. A share link that contains only this image is closed.
 pub async fn take_back(gallery: Data<Gallery>, Query(OfReader { image, reader }): Query<OfReader>) -> Answered<()> {
     let person = &gallery.person;
     let links = links(&gallery).await?;
@@ -167,7 +167,7 @@ pub async fn take_back(gallery: Data<Gallery>, Query(OfReader { image, reader })
     person.act(&file, revoke, fresh_id()).await.map(|_| Json(())).map_err(refused)
 }
 
-/// Gives a reader one more view.
+/// Grants a recipient one more view.
 pub async fn give(gallery: Data<Gallery>, Query(OfReader { image, reader }): Query<OfReader>) -> Answered<()> {
     let file = gallery.header(image).await?;
     let grant = ImageAction::Grant { user: reader, views: 1 };

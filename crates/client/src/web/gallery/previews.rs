@@ -1,4 +1,4 @@
-//! Small previews of pictures that are not open. They cost no view.
+//! Gallery handlers for previews of unopened images. Previews do not spend a view.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub struct Of {
     image: ImageId,
 }
 
-/// What the owner lets the user see of a picture that is here.
+/// Returns the cached preview of a downloaded image.
 pub async fn of_picture(gallery: Data<Gallery>, Query(Of { image }): Query<Of>) -> Json<Glimpse> {
     Json(gallery.person.identity.glimpse(image).unwrap_or_default())
 }
@@ -26,7 +26,7 @@ pub struct OfLetter {
     letter: u64,
 }
 
-/// What the owner lets the user see of an offered picture.
+/// Returns the preview of an offered image.
 pub async fn of_offer(gallery: Data<Gallery>, Query(OfLetter { letter }): Query<OfLetter>) -> Answered<Glimpse> {
     let person = &gallery.person;
     let letter = person.letter(letter).await.map_err(refused)?.letter;
@@ -37,19 +37,19 @@ pub async fn of_offer(gallery: Data<Gallery>, Query(OfLetter { letter }): Query<
     Ok(Json(glimpse.unwrap_or_default()))
 }
 
-/// The preview of one of the user's own pictures. It is made when it is first wanted, and then kept on this machine.
+/// Returns the preview of one of the user's own images, generating and caching it on first use.
 pub async fn of_own(gallery: Data<Gallery>, Query(Of { image }): Query<Of>) -> Answered<Glimpse> {
     let person = &gallery.person;
     if let Some(known) = person.identity.own_preview(image) {
         return Ok(Json(known));
     }
-    // Decoding takes a core and the memory of the whole picture.
+    // Decode one image at a time, since each takes a CPU core and memory for the full bitmap.
     let _turn = gallery.drawing.lock().await;
     let original = gallery.open_own(image).await?;
     let shared: Arc<Gallery> = gallery.clone().into_inner();
     let made = web::block(move || {
         let glimpse = Glimpse::default().with_preview(&original, Preview::Sharp, &shared.limits);
-        // Without a stored one, the next page makes it again.
+        // Best effort: if caching fails, the preview is regenerated on the next page load.
         let _ = shared.person.identity.keep_own_preview(image, &glimpse);
         glimpse
     });

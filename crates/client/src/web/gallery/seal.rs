@@ -1,4 +1,4 @@
-//! Locks pictures that the user has chosen on the page.
+//! The gallery handler that seals and shares uploaded images.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,25 +23,25 @@ use crate::sharing::{Glimpse, Sharing};
 #[derive(Deserialize)]
 pub struct NewPicture {
     name: String,
-    /// The readers and their views, as in `bob=3,carol=1`; empty if the picture is for the user alone.
+    /// Recipients and view quotas, e.g. `bob=3,carol=1`. Empty for an owner-only image.
     to: String,
-    /// What the readers see before they open it; nothing without it.
+    /// The kind of preview that recipients see before opening the image, if any.
     preview: Option<Preview>,
 }
 
 #[derive(Serialize)]
 pub struct Locked {
     file: String,
-    /// Whether the picture was offered to all its readers.
+    /// Whether the image was offered to every recipient.
     is_offered: bool,
     warning: Option<String>,
 }
 
-/// Locks a picture unless it is locked already, writes it into the directory, and offers it to its readers, as `client share` does.
+/// Seals an image if necessary, saves it in the gallery directory and offers it to its recipients, like `client share`.
 pub async fn lock(gallery: Data<Gallery>, Query(new): Query<NewPicture>, picture: Bytes) -> Answered<Locked> {
     let (person, name) = (&gallery.person, file_name(&new.name));
     let to = if new.to.is_empty() { Vec::new() } else { parse_rights(&new.to).map_err(refused)? };
-    // Find unknown readers before the image is encrypted.
+    // Validate the recipients before sealing.
     let readers = person.readers(&to).await.map_err(refused)?;
     let original = (!begins_locked(&picture)).then(|| OriginalHash::of(&picture));
     let warning = damage(&picture).map(|damage| format!("{damage}; it was locked as it is"));
@@ -54,7 +54,7 @@ pub async fn lock(gallery: Data<Gallery>, Query(new): Query<NewPicture>, picture
         }
     };
     let file = locked(&gallery, &name, picture, to, &readers).await?;
-    // A picture that was locked before keeps its name and its place.
+    // A previously sealed image keeps its name and path.
     let kept = person.identity.picture(file.image).ok().flatten();
     let is_same = |path: &PathBuf| fs::read(path).is_ok_and(|there| there == file.bytes);
     let (name, there) = kept.map_or((name, None), |kept| (kept.name, kept.file.filter(is_same)));
@@ -68,8 +68,8 @@ pub async fn lock(gallery: Data<Gallery>, Query(new): Query<NewPicture>, picture
     };
     let shown = path.as_deref().map(shown).unwrap_or_default();
     person.identity.keep(&KeptPicture { original, ..file.to_keep(name, path) }).map_err(refused)?;
-    // A failed offer is a warning, not an error: the picture is locked already, and after an error the user would lock it again. A picture
-    // that the cluster cannot keep is offered from here.
+    // A failed offer is only a warning: the image is already sealed, and an error would prompt the user to seal it
+    // again. If the blob upload fails, the image is served from this machine.
     let copy = if readers.is_empty() { Ok(None) } else { person.keep(&file, &glimpse).await };
     let not_kept = copy.as_ref().err().map(|error| {
         format!("the cluster keeps no copy ({error}): your readers can fetch it only while this page is open")
@@ -91,7 +91,7 @@ pub async fn lock(gallery: Data<Gallery>, Query(new): Query<NewPicture>, picture
     Ok(Json(Locked { file: shown, is_offered, warning }))
 }
 
-/// Locks a picture for its readers. If it is locked already, gives them their views of it.
+/// Seals an image for its recipients or, if it is already sealed, sets their quotas.
 async fn locked(
     gallery: &Gallery,
     name: &str,

@@ -1,4 +1,4 @@
-//! Makes links to the user's pictures.
+//! Gallery handlers that create share links.
 
 use std::sync::atomic::Ordering;
 
@@ -14,18 +14,18 @@ use serde::Deserialize;
 use super::{Answered, Gallery, refused};
 use crate::sharing::{LinkTo, MadeLink, SentCopy};
 
-/// How many bytes the copies for the next link may have before the oldest ones are forgotten.
+/// The total size of staged renditions above which the oldest are evicted.
 const MOST_BYTES: usize = 512 << 20;
 
 #[derive(Deserialize)]
 pub struct Source {
-    /// One of the user's locked pictures. Without it, the original is the body of the request.
+    /// One of the user's sealed images. If absent, the request body is the original.
     image: Option<ImageId>,
     #[serde(default)]
     name: String,
 }
 
-/// Makes the copy of a picture that the next link sends, and returns its number.
+/// Stages a rendition for the next share link and returns its number.
 pub async fn copy(gallery: Data<Gallery>, Query(source): Query<Source>, picture: Bytes) -> Answered<u64> {
     let (original, name) = match source.image {
         None => (picture, source.name),
@@ -39,7 +39,7 @@ pub async fn copy(gallery: Data<Gallery>, Query(source): Query<Source>, picture:
     let copy = web::block(move || SentCopy::of(&name, original, false, &limits)).await?.map_err(refused)?;
     let number = gallery.next_copy.fetch_add(1, Ordering::Relaxed);
     let mut copies = gallery.copies.lock();
-    // Forget copies that a page has left, which was closed before it made its link.
+    // Evict renditions left by a page that was closed before it created its link.
     while copies.len() >= MOST_PICTURES || copies.values().map(SentCopy::size).sum::<usize>() > MOST_BYTES {
         copies.pop_first();
     }
@@ -49,14 +49,14 @@ pub async fn copy(gallery: Data<Gallery>, Query(source): Query<Source>, picture:
 
 #[derive(Deserialize)]
 pub struct NewLink {
-    /// What [`copy`] has returned.
+    /// Rendition numbers returned by [`copy`].
     copies: Vec<u64>,
     name: String,
     views: Option<u64>,
     days: u64,
 }
 
-/// Makes a link to the pictures whose copies are here.
+/// Creates a share link from staged renditions.
 pub async fn make(gallery: Data<Gallery>, Json(new): Json<NewLink>) -> Answered<MadeLink> {
     let copies: Option<Vec<SentCopy>> = {
         let there = gallery.copies.lock();

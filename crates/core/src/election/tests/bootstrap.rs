@@ -1,4 +1,4 @@
-//! The first start of a cluster, and nodes that do not belong to it (E0).
+//! Tests for cluster bootstrap and the exclusion of non-members (E0).
 
 use super::*;
 
@@ -21,14 +21,14 @@ fn initialise(members: Vec<MemberId>) -> Effect {
     Effect::Campaign { campaign: Campaign::Initialise, term: Term(0), vacancy: None, members }
 }
 
-/// Node 1 with an empty log, which has just asked nodes 2 and 3 for the first time.
+/// Returns node 1 with an empty log, just after its first queries to nodes 2 and 3.
 fn starting(settings: Settings) -> Election {
     let mut election = Election::new(settings, 0);
     assert_eq!(election.step(ms(0), own(0)), [ask(2, 1), ask(3, 1)]);
     election
 }
 
-/// E0: the first in rank initialises the cluster with the members that answered, but only when all nodes have answered.
+/// E0: the top-ranked node initializes the cluster with the responding members, but only once all nodes have responded.
 #[test]
 fn e0_the_first_in_rank_initialises_when_all_have_answered() {
     let mut election = starting(settings(1));
@@ -36,7 +36,7 @@ fn e0_the_first_in_rank_initialises_when_all_have_answered() {
     assert_eq!(election.step(ms(2), answer(1, empty(2, 0), vec![])), [initialise(members())]);
 }
 
-/// E0: a node that is not the first in rank waits for the first.
+/// E0: a lower-ranked node waits for the top-ranked node to initialize.
 #[test]
 fn e0_a_node_that_is_not_the_first_in_rank_waits() {
     let mut election = starting(settings(1));
@@ -51,12 +51,12 @@ fn e0_a_node_that_is_not_the_first_in_rank_waits() {
     assert_eq!(election.phase(), Phase::Idle);
 }
 
-/// E0: the nodes that the first start waits for are reported once, and again when they change.
+/// E0: the nodes that bootstrap is waiting for are reported once, and again on every change.
 #[test]
 fn e0_missing_nodes_are_reported_when_they_change() {
     let mut election = starting(settings(1));
     let mut said = Vec::new();
-    // Node 2 answers every question for five seconds.
+    // Node 2 responds to every query for the first five seconds.
     let mut questions = vec![1];
     for now in 1..10_000 {
         for number in questions.drain(..).filter(|_| now < 5000) {
@@ -75,7 +75,7 @@ fn e0_missing_nodes_are_reported_when_they_change() {
     assert_eq!(said, [vec![node(3)], vec![node(2), node(3)]]);
 }
 
-/// E0: a node that appears during a round is asked at once, so that the start need not wait for the next round.
+/// E0: a node that comes up during a round is queried immediately, so bootstrap need not wait for the next round.
 #[test]
 fn e0_a_node_that_appears_is_asked_at_once() {
     let mut election = starting(settings(1));
@@ -89,7 +89,7 @@ fn e0_a_node_that_appears_is_asked_at_once() {
     assert_eq!(election.step(ms(31), answer(1, empty(3, 0), vec![])), [initialise(members())]);
 }
 
-/// E0: with `--bootstrap` the cluster begins as soon as a round ends with answers from a majority.
+/// E0: with `--bootstrap`, the cluster is initialized as soon as a round ends with responses from a majority.
 #[test]
 fn e0_bootstrap_starts_with_a_majority() {
     let mut election = starting(Settings { first_start: FirstStart::Majority, ..settings(1) });
@@ -99,7 +99,7 @@ fn e0_bootstrap_starts_with_a_majority() {
     assert_eq!(alone.step(ms(60), Input::Tick), [Effect::Waiting { missing: vec![node(2), node(3)] }]);
 }
 
-/// E0: if any node has a log, the cluster exists already, and this node does not initialise another.
+/// E0: if any node has a log, the cluster already exists and must not be initialized again.
 #[test]
 fn e0_nobody_initialises_if_any_node_has_a_log() {
     let mut election = starting(settings(1));
@@ -108,7 +108,8 @@ fn e0_nobody_initialises_if_any_node_has_a_log() {
     assert_eq!(election.phase(), Phase::Idle);
 }
 
-/// E0: a node that comes back under its old id with a wiped disk takes no part, and says once what the operator must do.
+/// E0: a node that restarts under its old ID with a wiped disk is excluded and raises a single alarm with recovery
+/// steps.
 #[test]
 fn e0_a_wiped_node_takes_no_part() {
     let mut election = starting(settings(1));
@@ -130,7 +131,7 @@ fn e0_a_wiped_node_takes_no_part() {
     assert_eq!(effects, [Effect::AskFinding { round: round(3, 1), node: node(2) }]);
 }
 
-/// E0: an empty node takes no part after a member has refused it because it is no member. A node with a log ignores such a refusal.
+/// E0: an empty node is excluded after being rejected as a non-member. A node with a log ignores the rejection.
 #[test]
 fn e0_an_empty_node_that_is_no_member_takes_no_part() {
     let mut election = starting(settings(1));
@@ -143,7 +144,7 @@ fn e0_an_empty_node_that_is_no_member_takes_no_part() {
     assert!(!voter.is_outsider());
 }
 
-/// E0: a voter whose data is an older copy has forgotten votes. So it takes no part, even if its log lists it as a voter.
+/// E0: a voter with stale data has lost votes, so it is excluded even if its log lists it as a voter.
 #[test]
 fn e0_an_older_copy_takes_no_part() {
     let mut election = follower(2, 0);
@@ -157,14 +158,14 @@ fn e0_an_older_copy_takes_no_part() {
     assert!(election.is_outsider());
 }
 
-/// E0: a node that was started to join a cluster asks nobody and answers nobody until it is a voter.
+/// E0: a joining node neither sends nor responds to queries until it is a voter.
 #[test]
 fn e0_a_node_that_joins_waits_until_it_is_taken_in() {
     let mut election = Election::new(Settings { first_start: FirstStart::Never, ..settings(2) }, 0);
     assert_eq!(election.step(ms(0), own(0)), []);
     assert_eq!(election.step(ms(5000), Input::Tick), []);
     assert_eq!(election.step(ms(5001), received(3, query(round(3, 1), None, Cause::FirstStart))), []);
-    // As a learner it follows the coordinator and takes no part.
+    // As a learner, the node tracks the coordinator but does not participate in elections.
     let learner = RaftView { voters: vec![member(1), member(3)], ..view(1, Some(1)) };
     assert_eq!(election.step(ms(5002), Input::Raft(learner)), [Effect::CoordinatorConfirmed(leadership(1, 1))]);
     assert!(election.is_outsider());
@@ -172,7 +173,7 @@ fn e0_a_node_that_joins_waits_until_it_is_taken_in() {
     assert!(!election.is_outsider());
 }
 
-/// E0, E7: the first coordinator is announced only when Raft has confirmed it, and the result names the cause.
+/// E0, E7: the first coordinator is announced only after Raft confirms it, and the result records the cause.
 #[test]
 fn e0_the_first_coordinator_is_confirmed_by_raft() {
     let mut election = starting(settings(1));
@@ -189,7 +190,7 @@ fn e0_the_first_coordinator_is_confirmed_by_raft() {
     assert_eq!(effects.get(3), Some(&Effect::CoordinatorConfirmed(leadership(1, 1))));
 }
 
-/// E0: if Raft refuses to initialise, the node tries again after the back-off.
+/// E0: if Raft rejects the initialization, the node retries after the backoff.
 #[test]
 fn e0_a_refused_initialisation_is_repeated() {
     let mut election = starting(settings(1));
@@ -199,7 +200,6 @@ fn e0_a_refused_initialisation_is_repeated() {
     assert_eq!(election.step(ms(43), Input::Tick), [initialise(members())]);
 }
 
-/// E0: the first start also waits for a node that is taken for lost.
 #[test]
 fn e0_the_first_start_waits_for_a_lost_node_too() {
     let mut election = starting(settings(1));
@@ -208,7 +208,7 @@ fn e0_the_first_start_waits_for_a_lost_node_too() {
     assert_eq!(election.phase(), Phase::Calling);
 }
 
-/// E0: a node with a log takes part even if a peer names voters without it, because its own log names the voters.
+/// E0: a node with a log trusts its own voter list and keeps participating even if a peer's list omits it.
 #[test]
 fn e0_a_node_with_a_log_takes_part_whatever_voters_a_peer_names() {
     let mut election = caller(2, 20);

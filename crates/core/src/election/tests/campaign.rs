@@ -1,8 +1,8 @@
-//! What a nominee does (E3), and what it does when Raft says no (E2).
+//! Tests for the nominee's campaign (E3) and its handling of Raft rejections (E2).
 
 use super::*;
 
-/// Node 3 after it has answered round 1 of node 2 with this finding about node 1.
+/// Returns node 3 after it responded to node 2's first round with the given verdict on node 1.
 fn node_3_with(finding: Finding) -> Election {
     let mut election = follower(3, 20);
     election.step(ms(10), received(2, query(round(2, 1), Some(leadership(1, 1)), Cause::ConnectionRefused)));
@@ -10,7 +10,7 @@ fn node_3_with(finding: Finding) -> Election {
     election
 }
 
-/// The nomination of node 3 by node 2, after both have found node 1 gone.
+/// Node 2's nomination of node 3, after both reported node 1 as gone.
 fn agreed_death() -> ElectionMessage {
     nomination(round(2, 1), vec![standing(3, 20, GONE), standing(2, 50, GONE)], Campaign::AgreedDeath)
 }
@@ -19,7 +19,8 @@ fn ok() -> Effect {
     send(2, ElectionMessage::Ok { round: round(2, 1) })
 }
 
-/// E3: a nominee that, like a majority, found the coordinator gone accepts and campaigns by the transfer path.
+/// E3: if the nominee and a quorum report the coordinator as gone, the nominee accepts and campaigns on the transfer
+/// path.
 #[test]
 fn e3_after_an_agreed_death_the_nominee_campaigns_by_the_transfer_path() {
     let mut election = node_3_with(GONE);
@@ -28,7 +29,6 @@ fn e3_after_an_agreed_death_the_nominee_campaigns_by_the_transfer_path() {
     assert_eq!(election.step(ms(14), received(2, agreed_death())), [ok()], "a duplicate is no second campaign");
 }
 
-/// E3: a node accepts a nomination even during a round of its own.
 #[test]
 fn e3_a_nomination_is_taken_during_an_own_round() {
     let mut election = node_3_with(GONE);
@@ -38,7 +38,7 @@ fn e3_a_nomination_is_taken_during_an_own_round() {
     assert_eq!(election.step(ms(13), received(2, agreed_death())), [ok(), campaign(Campaign::AgreedDeath, 1)]);
 }
 
-/// E3: a nominee that found the coordinator alive campaigns only by pre-vote, whatever the others found.
+/// E3: a nominee whose probe found the coordinator alive uses pre-vote, regardless of the other verdicts.
 #[test]
 fn e3_a_nominee_that_found_the_coordinator_alive_campaigns_by_pre_vote() {
     let mut election = node_3_with(ALIVE);
@@ -49,8 +49,8 @@ fn e3_a_nominee_that_found_the_coordinator_alive_campaigns_by_pre_vote() {
     );
 }
 
-/// E3: a nominee does not answer if less than a majority misses the coordinator, if the nomination belongs to another round or comes from
-/// another node than the caller, or if the nominee has made no finding itself.
+/// E3: a nomination is ignored if only a minority lost the coordinator, if it belongs to a different round, if its
+/// sender is not the initiator, or if the nominee has no verdict of its own.
 #[test]
 fn e3_a_nomination_without_evidence_is_refused() {
     let minority = nomination(round(2, 1), vec![standing(3, 20, ALIVE), standing(2, 50, GONE)], Campaign::AgreedDeath);
@@ -63,7 +63,7 @@ fn e3_a_nomination_without_evidence_is_refused() {
     assert_eq!(node_3_with(GONE).step(ms(13), received(1, in_anothers_name)), []);
 }
 
-/// E1: a nominee does not accept if the standings show that its log is behind.
+/// E1: a nominee ignores the nomination if the standings show that its log is lagging.
 #[test]
 fn e1_a_nominee_whose_log_is_behind_does_not_accept() {
     let longer = Standing { last_log: log(1, 11), ..standing(2, 50, GONE) };
@@ -71,8 +71,8 @@ fn e1_a_nominee_whose_log_is_behind_does_not_accept() {
     assert_eq!(node_3_with(GONE).step(ms(13), received(2, message)), []);
 }
 
-/// E3: an agreed death counts only in the latest known term. If a later coordinator is known, the nominee does not accept. If only a later
-/// term is known, it campaigns by pre-vote.
+/// E3: an agreed death is valid only in the latest known term. If a later coordinator is known, the nomination is
+/// ignored. If only a later term is known, the nominee uses pre-vote.
 #[test]
 fn e3_an_agreed_death_counts_only_in_the_latest_term() {
     let mut election = node_3_with(GONE);
@@ -84,8 +84,8 @@ fn e3_an_agreed_death_counts_only_in_the_latest_term() {
     assert_eq!(election.step(ms(14), received(2, agreed_death())), [ok(), campaign(Campaign::PreVote, 2)]);
 }
 
-/// E2: when Raft refuses a campaign, the nominee reports that, and asks again after the back-off. Only a refusal of the last campaign
-/// counts.
+/// E2: when Raft rejects a campaign, the nominee reports the rejection and retries after the backoff. Rejections of
+/// earlier campaigns are ignored.
 #[test]
 fn e2_after_a_refusal_the_nominee_asks_again_after_the_back_off() {
     let mut election = node_3_with(GONE);
@@ -100,7 +100,7 @@ fn e2_after_a_refusal_the_nominee_asks_again_after_the_back_off() {
     assert_eq!(election.step(ms(55), Input::Tick), [campaign(Campaign::AgreedDeath, 1)]);
 }
 
-/// E2: two campaigns of one node in one vacancy are a back-off apart, even if it is nominated again in between.
+/// E2: a node backs off between campaigns for the same vacancy, even if it is nominated again in between.
 #[test]
 fn e2_campaigns_are_a_back_off_apart() {
     let mut election = node_3_with(GONE);
@@ -112,7 +112,7 @@ fn e2_campaigns_are_a_back_off_apart() {
     assert_eq!(election.step(ms(54), Input::Tick), [campaign(Campaign::AgreedDeath, 1)]);
 }
 
-/// E3: a candidacy ends when its time is over, and a later nomination begins a new one.
+/// E3: a candidacy expires at its deadline, and a later nomination starts a new one.
 #[test]
 fn e3_a_candidacy_ends_with_its_time() {
     let mut election = node_3_with(GONE);
@@ -122,7 +122,7 @@ fn e3_a_candidacy_ends_with_its_time() {
     assert_eq!(election.step(ms(164), received(2, agreed_death())), [ok(), campaign(Campaign::AgreedDeath, 1)]);
 }
 
-/// E3: a nominee repeats its pre-vote after each back-off, because voters refuse it until their lease has run out.
+/// E3: a nominee retries its pre-vote after each backoff, because voters reject it until the lease expires.
 #[test]
 fn e3_a_nominee_repeats_its_pre_vote() {
     let mut election = node_3_with(Finding::RaftSilent);
@@ -138,7 +138,6 @@ fn e3_a_nominee_repeats_its_pre_vote() {
     assert_eq!(election.phase(), Phase::Calling, "the candidacy is over, but the vacancy is not");
 }
 
-/// E3: a nominee does not campaign again when the coordinator is heard again.
 #[test]
 fn e3_no_second_campaign_against_a_coordinator_that_is_heard_again() {
     let mut election = node_3_with(GONE);
@@ -153,7 +152,7 @@ fn e3_no_second_campaign_against_a_coordinator_that_is_heard_again() {
     assert_eq!(election.phase(), Phase::Idle);
 }
 
-/// E3: a node drops its finding when it hears the coordinator again, so it accepts no nomination that rests on that.
+/// E3: a node clears its verdict when the coordinator is reachable again, and ignores nominations that rely on it.
 #[test]
 fn e3_a_finding_is_dropped_when_the_coordinator_is_heard_again() {
     let mut election = node_3_with(GONE);
@@ -162,7 +161,8 @@ fn e3_a_finding_is_dropped_when_the_coordinator_is_heard_again() {
     assert_eq!(election.step(ms(15), received(2, agreed_death())), []);
 }
 
-/// E2: late news of the vacant leadership itself neither ends the candidacy nor causes a second campaign (found by the model checker).
+/// E2: a late report of the vacant leadership neither cancels the candidacy nor triggers a second campaign (found by
+/// the model checker).
 #[test]
 fn e2_late_news_of_the_vacancy_changes_nothing() {
     let mut election = Election::new(settings(3), 0);

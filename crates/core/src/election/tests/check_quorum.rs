@@ -1,4 +1,4 @@
-//! A coordinator that hears no majority falls silent (E8).
+//! Tests for check-quorum (E8): a coordinator that loses contact with a quorum mutes itself.
 
 use super::*;
 
@@ -14,8 +14,8 @@ fn coordinator() -> Election {
     election
 }
 
-/// E8: the coordinator falls silent when a majority has been silent for twice the suspicion time. It calls no round, and speaks again when
-/// it hears a majority.
+/// E8: the coordinator mutes itself after two suspicion timeouts without a quorum. It starts no round, and unmutes when
+/// the quorum is reachable again.
 #[test]
 fn e8_a_coordinator_without_a_majority_falls_silent() {
     let mut election = coordinator();
@@ -29,7 +29,7 @@ fn e8_a_coordinator_without_a_majority_falls_silent() {
     assert_eq!(election.step(ms(1_001), trusted), again);
 }
 
-/// E8: if round trips are long, the coordinator falls silent only after it has heard no majority for three of them.
+/// E8: with high latency, the coordinator mutes itself only after three round trips without a quorum.
 #[test]
 fn e8_over_a_long_link_it_waits_for_three_round_trips() {
     let mut election = coordinator();
@@ -40,7 +40,7 @@ fn e8_over_a_long_link_it_waits_for_three_round_trips() {
     assert_eq!(election.step(ms(600), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
 }
 
-/// E8: a node that this process has never heard does not count towards the majority, though the log lists it as a voter.
+/// E8: a voter that has never sent this process a heartbeat does not count toward the quorum.
 #[test]
 fn e8_a_node_that_was_never_heard_does_not_count() {
     let mut election = Election::new(settings(1), 0);
@@ -52,7 +52,7 @@ fn e8_a_node_that_was_never_heard_does_not_count() {
     assert_eq!(election.step(ms(1_150), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
 }
 
-/// E8: a coordinator that still hears one of two other nodes does not fall silent, and neither does a follower that hears nobody.
+/// E8: neither a coordinator that can reach one of its two peers nor a fully partitioned follower mutes itself.
 #[test]
 fn e8_only_a_coordinator_without_a_majority_falls_silent() {
     let mut election = coordinator();
@@ -67,7 +67,7 @@ fn e8_only_a_coordinator_without_a_majority_falls_silent() {
     }
 }
 
-/// E8: the silence ends when another node was elected meanwhile.
+/// E8: a muted coordinator unmutes once another node has been elected.
 #[test]
 fn e8_the_silence_ends_when_another_node_leads() {
     let mut election = coordinator();

@@ -1,8 +1,8 @@
-//! Only Raft makes a coordinator (E2), and every election keeps its reason (E7).
+//! Tests for Raft confirmation of the coordinator (E2) and for the recorded election result (E7).
 
 use super::*;
 
-/// Node 2, which is the nominee of its own round and has campaigned since 13 ms.
+/// Returns node 2, which nominated itself and started campaigning at 13 ms.
 fn campaigning() -> Election {
     let mut election = caller(2, 20);
     let answer = response(round(2, 1), standing(3, 50, GONE), None);
@@ -10,13 +10,13 @@ fn campaigning() -> Election {
     election
 }
 
-/// Raft has made node 2 leader in that term.
+/// The Raft update that makes node 2 leader in `term`.
 fn won(term: u64) -> Input {
     Input::Raft(RaftView { votes: vec![node(2), node(3)], ..view(term, Some(2)) })
 }
 
-/// E2, E7: when Raft has confirmed the nominee, it announces itself once. The result says which node called the round and why, and has the
-/// loads, the votes and the time.
+/// E2, E7: once Raft confirms the nominee, it announces itself exactly once. The result contains the initiator, cause,
+/// loads, votes and duration.
 #[test]
 fn e2_a_nominee_announces_itself_once_when_raft_has_confirmed_it() {
     let mut election = campaigning();
@@ -47,7 +47,7 @@ fn e2_a_nominee_announces_itself_once_when_raft_has_confirmed_it() {
     assert_eq!(election.phase(), Phase::Idle);
 }
 
-/// E2: a confirmation that arrives when a later term is known changes nothing.
+/// E2: a confirmation is ignored if a later term is already known.
 #[test]
 fn e2_a_late_confirmation_changes_nothing() {
     let mut election = campaigning();
@@ -57,7 +57,7 @@ fn e2_a_late_confirmation_changes_nothing() {
     assert_eq!(election.coordinator(), Some(leadership(3, 3)));
 }
 
-/// E2: a node does not announce itself when it knows a later leadership, though its Raft has not heard of that.
+/// E2: a node that knows of a later leadership does not announce itself, even if its local Raft state is still behind.
 #[test]
 fn e2_no_announcement_when_a_later_leadership_is_known() {
     let mut election = campaigning();
@@ -78,7 +78,7 @@ fn e2_no_announcement_when_a_later_leadership_is_known() {
     assert_eq!(election.step(ms(15), won(2)), []);
 }
 
-/// E2: an announcement counts only if it comes from the new coordinator itself, and only if no later term is known.
+/// E2: an announcement is accepted only from the new coordinator itself, and only if no later term is known.
 #[test]
 fn e2_old_and_foreign_announcements_are_ignored() {
     let mut election = campaigning();
@@ -94,14 +94,13 @@ fn e2_old_and_foreign_announcements_are_ignored() {
     assert_eq!(election.step(ms(16), received(3, announce(5, 3))), [Effect::CoordinatorConfirmed(leadership(5, 3))]);
 }
 
-/// E2: a heartbeat that names a later coordinator makes up for a lost announcement.
+/// E2: a heartbeat that reports a later coordinator compensates for a lost announcement.
 #[test]
 fn e2_a_coordinator_is_learned_from_a_heartbeat() {
     let mut election = caller(2, 20);
     assert_eq!(election.step(ms(14), heartbeat(3, leadership(2, 3))), [Effect::CoordinatorConfirmed(leadership(2, 3))]);
 }
 
-/// E2: when a later term without a leader is known, no coordinator is known.
 #[test]
 fn e2_a_later_term_without_a_leader_is_no_coordinator() {
     let mut election = follower(2, 0);
@@ -109,7 +108,7 @@ fn e2_a_later_term_without_a_leader_is_no_coordinator() {
     assert_eq!(election.step(ms(6), Input::Raft(view(2, Some(3)))), [Effect::CoordinatorConfirmed(leadership(2, 3))]);
 }
 
-/// E2: Raft's view of an older term may arrive late. It does not make this node forget the later term.
+/// E2: a Raft view from an older term may arrive late and must not roll back the term.
 #[test]
 fn e2_a_late_view_does_not_lower_the_term() {
     let mut election = follower(2, 0);

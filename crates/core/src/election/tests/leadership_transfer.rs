@@ -1,8 +1,8 @@
-//! The last step of an election whose least-loaded node was behind (E1).
+//! Tests for the leadership transfer that completes an election whose least-loaded node had a lagging log (E1).
 
 use super::*;
 
-/// Node 2 has just won the election in term 2. Node 3 is less loaded, but its log was one entry behind.
+/// Returns node 2 just after winning term 2. Node 3 is less loaded, but its log was one entry behind.
 fn winner() -> Election {
     let mut election = caller(2, 50);
     let behind = Standing { last_log: log(1, 9), ..standing(3, 0, GONE) };
@@ -14,12 +14,12 @@ fn winner() -> Election {
     election
 }
 
-/// Raft's view when node 2 leads in term 2 and the log of node 3 matches up to there.
+/// The Raft view of node 2 as leader in term 2, with node 3's log matching up to `matched`.
 fn leading(matched: LogPosition) -> RaftView {
     RaftView { matched: [(member(3), matched)].into(), last_log: log(2, 11), commit: 10, ..view(2, Some(2)) }
 }
 
-/// The node that took over according to the result, if there is a result.
+/// Returns the transfer target recorded in the election result, if a result was emitted.
 fn successor_in(effects: &[Effect]) -> Option<Option<NodeId>> {
     effects.iter().find_map(|effect| match effect {
         Effect::Decided(result) => Some(result.handed_over_to),
@@ -27,7 +27,7 @@ fn successor_in(effects: &[Effect]) -> Option<Option<NodeId>> {
     })
 }
 
-/// E1: when the less loaded node has caught up, it takes over, and the result says so.
+/// E1: the less loaded node takes over once it has caught up, and the result records the transfer.
 #[test]
 fn e1_hands_over_to_the_least_loaded_when_it_has_caught_up() {
     let mut election = winner();
@@ -39,7 +39,7 @@ fn e1_hands_over_to_the_least_loaded_when_it_has_caught_up() {
     assert!(effects.contains(&Effect::CoordinatorConfirmed(leadership(3, 3))));
 }
 
-/// E1, E7: the node that takes over records that the old coordinator handed over.
+/// E1, E7: the new coordinator records the transfer from the old one.
 #[test]
 fn e7_the_successor_records_the_hand_over() {
     let mut election = follower(3, 0);
@@ -49,8 +49,8 @@ fn e7_the_successor_records_the_hand_over() {
     assert_eq!(result.caller, Some(node(1)), "the old coordinator counts as the caller");
 }
 
-/// E1: the winner does not hand over to a node that is taken for lost or does not catch up in 2 s. A transfer to a dead node would stop all
-/// writes.
+/// E1: the winner does not transfer to a node that is suspected or fails to catch up within 2 s. A transfer to a dead
+/// node would block all writes.
 #[test]
 fn e1_no_hand_over_to_a_lost_or_slow_node() {
     let mut election = winner();
@@ -62,7 +62,8 @@ fn e1_no_hand_over_to_a_lost_or_slow_node() {
     assert_eq!(election.step(ms(2017), Input::Raft(leading(log(2, 11)))), []);
 }
 
-/// E1: a failed hand-over leaves a leader that refuses writes. So after 400 ms that leader calls a round about itself.
+/// E1: a failed transfer leaves a leader that rejects writes, so after 400 ms that leader starts a round to replace
+/// itself.
 #[test]
 fn e1_a_failed_hand_over_is_repaired_by_another_election() {
     let mut election = winner();
@@ -87,7 +88,7 @@ fn e1_a_failed_hand_over_is_repaired_by_another_election() {
     assert_eq!((*to, *campaign), (node(3), Campaign::AgreedDeath));
 }
 
-/// E1: when a coordinator calls a round about itself, the others find it gone without a probe.
+/// E1: when a coordinator starts a round to replace itself, its peers report it as gone without probing.
 #[test]
 fn e1_a_coordinator_that_calls_a_round_about_itself_is_not_probed() {
     let mut election = follower(3, 0);
@@ -98,7 +99,7 @@ fn e1_a_coordinator_that_calls_a_round_about_itself_is_not_probed() {
     );
 }
 
-/// E1: the nominee asks Raft again, although the coordinator that wants to be replaced is still heard.
+/// E1: the nominee retries its campaign even though the coordinator being replaced is still reachable.
 #[test]
 fn e1_the_nominee_of_a_stuck_coordinator_asks_again() {
     let mut election = follower(3, 0);
@@ -119,7 +120,7 @@ fn e1_the_nominee_of_a_stuck_coordinator_asks_again() {
     assert_eq!(election.step(ms(51), Input::Tick), [campaign(Campaign::PreVote, 1)]);
 }
 
-/// E5, E7: a winner that becomes Failed before it could hand over still reports the result of its election.
+/// E5, E7: a winner that becomes Failed before the transfer still reports its election result.
 #[test]
 fn e7_a_winner_that_fails_reports_its_result() {
     let mut election = winner();
@@ -127,14 +128,14 @@ fn e7_a_winner_that_fails_reports_its_result() {
     assert_eq!(successor_in(&election.step(ms(17), failed)), Some(None));
 }
 
-/// E1: a node that has the first entry of the term but not all that is committed has not caught up.
+/// E1: a node that has the term's first entry but not all committed entries is not caught up.
 #[test]
 fn e1_a_node_that_lacks_a_committed_entry_has_not_caught_up() {
     let mut election = winner();
     assert_eq!(election.step(ms(17), Input::Raft(leading(log(2, 9)))), []);
 }
 
-/// E1: if a third node leads in the end, the result does not say that the lead was handed over.
+/// E1: if a third node becomes leader, the result records no transfer.
 #[test]
 fn e1_the_result_names_no_successor_if_a_third_node_leads() {
     let mut election = winner();
@@ -142,7 +143,6 @@ fn e1_the_result_names_no_successor_if_a_third_node_leads() {
     assert_eq!(successor_in(&election.step(ms(20), Input::Raft(view(3, Some(1))))), Some(None));
 }
 
-/// E1: the winner does not hand over to a node with the same load.
 #[test]
 fn e1_no_hand_over_for_an_equal_load() {
     let mut election = caller(2, 50);
@@ -151,7 +151,8 @@ fn e1_no_hand_over_for_an_equal_load() {
     assert_eq!(successor_in(&election.step(ms(16), Input::Raft(leading(log(1, 9))))), Some(None));
 }
 
-/// E1: if the other node is not ready after all, Raft has begun no transfer. So the winner still leads and calls no round.
+/// E1: if the target turns out not to be ready, Raft starts no transfer, so the winner remains leader and starts no
+/// round.
 #[test]
 fn e1_after_a_refused_hand_over_the_winner_goes_on_leading() {
     let mut election = winner();

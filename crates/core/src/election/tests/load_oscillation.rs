@@ -1,5 +1,6 @@
-//! Simulates hours of changing loads (E4), with three nodes and a Raft that always obeys. The lead may move only if the coordinator is much
-//! more loaded for long. The tests also break rules on purpose, to show that they notice.
+//! Simulates hours of fluctuating load (E4) on three nodes, with a stub Raft in which every transfer succeeds.
+//! Leadership may move only after a large, sustained imbalance. Mutation tests disable individual rules to verify that
+//! the violation is detected.
 
 use super::*;
 use crate::election::jitter::Jitter;
@@ -7,7 +8,7 @@ use crate::election::jitter::Jitter;
 const STEP_MS: u64 = 250;
 const HOUR_MS: u64 = 3_600_000;
 
-/// When the lead moved, in milliseconds, and to which node.
+/// A leadership transfer: time in milliseconds and target node.
 type Move = (u64, NodeId);
 
 struct Cluster {
@@ -27,7 +28,7 @@ impl Cluster {
         cluster
     }
 
-    /// Makes `leader` the leader in a new term, and tells all nodes at once.
+    /// Makes `leader` the leader of a new term and updates all nodes immediately.
     fn elect(&mut self, now: u64, leader: u16) {
         (self.leader, self.term) = (leader, self.term + 1);
         let position = log(self.term, 10 + self.term);
@@ -38,7 +39,7 @@ impl Cluster {
         }
     }
 
-    /// Gives every node its own load and the heartbeats of the others, and carries out hand-overs.
+    /// Feeds each node its own load and its peers' heartbeats, and executes any transfers.
     fn step(&mut self, now: u64, loads: [u32; 3]) {
         let report = |from: u16, cluster: &Cluster| {
             let known = leadership(cluster.term, cluster.leader);
@@ -60,7 +61,7 @@ impl Cluster {
     }
 }
 
-/// Runs a cluster for some hours with the loads that `load` gives for each moment. Returns every change of the lead.
+/// Simulates `hours` of the load pattern `load` and returns all leadership transfers.
 fn moves_under(broken: Option<Rule>, hours: u64, mut load: impl FnMut(u64) -> [u32; 3]) -> Vec<Move> {
     let mut cluster = Cluster::new(broken);
     for now in (0..hours * HOUR_MS).step_by(STEP_MS as usize) {
@@ -69,23 +70,23 @@ fn moves_under(broken: Option<Rule>, hours: u64, mut load: impl FnMut(u64) -> [u
     cluster.moves
 }
 
-/// Draws a number below `limit`.
+/// Returns a random number below `limit`.
 fn draw(jitter: &mut Jitter, limit: u64) -> u64 {
     jitter.below(Duration::from_micros(limit)).as_micros() as u64
 }
 
-/// The same average load for all nodes, with random differences at each step.
+/// Equal average load on all nodes, with random noise at each step.
 fn even(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
     let mut jitter = Jitter::new(seed);
     move |_| [(); 3].map(|()| 300 + draw(&mut jitter, 200) as u32)
 }
 
-/// Node 1, which leads at first, is always a little more loaded than the others.
+/// Node 1, the initial leader, is always slightly more loaded than the others.
 fn slightly_uneven(_: u64) -> [u32; 3] {
     [360, 320, 325]
 }
 
-/// Each node in turn is much more loaded for `busy_ms`. Between two turns, all loads are low for the same time.
+/// A load spike of `busy_ms` that rotates through the nodes, with equally long idle periods in between.
 fn in_turn(busy_ms: u64) -> impl FnMut(u64) -> [u32; 3] {
     move |now| {
         let turn = now / busy_ms;
@@ -93,12 +94,12 @@ fn in_turn(busy_ms: u64) -> impl FnMut(u64) -> [u32; 3] {
     }
 }
 
-/// Nodes 1 and 2 take turns of 40 s with a high load, without a break.
+/// A high load that alternates between nodes 1 and 2 every 40 s, with no idle periods.
 fn two_in_turn(now: u64) -> [u32; 3] {
     if (now / 40_000).is_multiple_of(2) { [900, 50, 50] } else { [50, 900, 50] }
 }
 
-/// Every node alternates, independently of the others, between idle and busy times of up to 25 s.
+/// Each node independently alternates between idle and busy periods of up to 25 s.
 fn at_random(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
     let mut jitter = Jitter::new(seed);
     let mut until = [0; 3];
@@ -114,12 +115,12 @@ fn at_random(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
     }
 }
 
-/// The shortest time between two moves.
+/// The shortest interval between two transfers.
 fn shortest_interval(moves: &[Move]) -> Option<u64> {
     moves.windows(2).map(|pair| pair[1].0 - pair[0].0).min()
 }
 
-/// E4: the lead stays where it is if the loads are even, or swing faster than the hold time.
+/// E4: leadership does not move if loads are even or oscillate faster than the hold time.
 #[test]
 fn e4_the_lead_does_not_follow_even_or_swinging_loads() {
     assert_eq!(moves_under(None, 1, even(1)), []);
@@ -132,7 +133,7 @@ fn e4_the_lead_does_not_follow_even_or_swinging_loads() {
     }
 }
 
-/// E4: loads that stay uneven move the lead once. Loads that swing slowly move it at most once per cool-down.
+/// E4: a permanent imbalance causes one transfer. Slowly oscillating loads cause at most one per cooldown.
 #[test]
 fn e4_the_lead_follows_a_lasting_difference_and_no_faster_than_the_cool_down() {
     assert_eq!(moves_under(None, 1, |_| [500, 100, 50]), [(60_000, node(3))]);
@@ -141,7 +142,7 @@ fn e4_the_lead_follows_a_lasting_difference_and_no_faster_than_the_cool_down() {
     }
 }
 
-/// E4: without the margin, the hold time or the cool-down these tests would fail.
+/// E4: the tests above would fail without the margin, the hold time or the cooldown.
 #[test]
 fn e4_without_margin_hold_time_or_cool_down_the_lead_moves_too_often() {
     assert!(!moves_under(Some(Rule::Margin), 1, slightly_uneven).is_empty(), "no margin, and nobody noticed");

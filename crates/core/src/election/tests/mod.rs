@@ -1,4 +1,4 @@
-//! Tests that compare the election's effects exactly. The names of most tests begin with the rule that they check (E0 to E8).
+//! Election unit tests that assert on exact effects. Most test names start with the rule under test (E0 to E8).
 
 mod bootstrap;
 mod campaign;
@@ -86,14 +86,14 @@ pub fn own(load: u32) -> Input {
     Input::Own { load: Load::from_hundredths(load), state: NodeState::Active }
 }
 
-/// Node `me` with this load. It follows node 1, the coordinator of term 1.
+/// Returns node `me` with the given load, following node 1, the coordinator of term 1.
 pub fn follower(me: u16, load: u32) -> Election {
     follower_with(settings(me), load)
 }
 
 pub fn follower_with(settings: Settings, load: u32) -> Election {
     let mut election = Election::new(settings, 0);
-    // Raft first: a node without a log would begin a first start.
+    // Apply the Raft state first, or the empty node would start to bootstrap.
     assert_eq!(election.step(ms(0), Input::Raft(view(1, Some(1)))), [Effect::CoordinatorConfirmed(leadership(1, 1))]);
     assert_eq!(election.step(ms(0), own(load)), []);
     election
@@ -103,7 +103,7 @@ pub fn suspected(whom: u16) -> Input {
     Input::Suspected { node: node(whom), cause: Cause::ConnectionRefused }
 }
 
-/// A heartbeat of an Active node with load 0.07 that knows this coordinator.
+/// A heartbeat from an Active node with load 0.07 that reports `coordinator`.
 pub fn heartbeat(from: u16, coordinator: Leadership) -> Input {
     Input::Heartbeat(Heartbeat {
         member: member(from),
@@ -153,7 +153,8 @@ pub fn refused(term: u64) -> Input {
     Input::CampaignRefused { term: Term(term), why: "no".into() }
 }
 
-/// The effects of a round that `caller` calls about node 1, the coordinator of term 1: it asks the other nodes, and probes node 1 itself.
+/// The effects of starting a round to replace node 1, the coordinator of term 1: queries to all peers and a probe of
+/// node 1.
 pub fn round_effects(caller: u16, number: u64) -> Vec<Effect> {
     let id = round(caller, number);
     let ask = |to| send(to, query(id, Some(leadership(1, 1)), Cause::ConnectionRefused));
@@ -161,7 +162,8 @@ pub fn round_effects(caller: u16, number: u64) -> Vec<Effect> {
     others.chain([Effect::AskFinding { round: id, node: node(1) }]).collect()
 }
 
-/// Node 2 or 3 during its round about node 1. It has found node 1 gone itself, and waits for the other node's answer.
+/// Returns node 2 or 3 in the middle of its own round to replace node 1. Its probe reported node 1 as gone, and it is
+/// waiting for its peer's response.
 pub fn caller(me: u16, load: u32) -> Election {
     let mut election = follower(me, load);
     let mut effects = vec![Effect::CoordinatorLost];

@@ -1,10 +1,10 @@
-//! A live coordinator hands over to a much better node, or because it must not lead any longer (E4).
+//! Tests for leadership transfer to a much better node and for forced step-down (E4).
 
 use super::*;
 
 const SECOND: u64 = 1000;
 
-/// Node 1, confirmed in term 2 at 0 ms, with load 5.00. Both others have its whole log.
+/// Returns node 1 as coordinator, confirmed in term 2 at 0 ms, with load 5.00. Both followers are caught up.
 fn coordinator_with(settings: Settings) -> Election {
     let mut election = Election::new(settings, 0);
     election.step(ms(0), Input::Raft(view(1, None)));
@@ -25,7 +25,8 @@ fn report(from: u16, load: u32, state: NodeState) -> Input {
     Input::Heartbeat(Heartbeat { load: Load::from_hundredths(load), state, ..heartbeat })
 }
 
-/// Lets nodes 2 and 3 report these loads every 100 ms, between the times `from` and `to`. Returns the first effects and their time.
+/// Feeds heartbeats with `loads` from nodes 2 and 3 every 100 ms over the given time range. Returns the first effects
+/// and their time.
 fn watch(election: &mut Election, from: u64, to: u64, loads: [u32; 2]) -> Option<(u64, Vec<Effect>)> {
     (from..=to).step_by(100).find_map(|now| {
         let mut effects = election.step(ms(now), report(2, loads[0], NodeState::Active));
@@ -34,14 +35,14 @@ fn watch(election: &mut Election, from: u64, to: u64, loads: [u32; 2]) -> Option
     })
 }
 
-/// The effects of a hand-over by node 1.
+/// The effects that node 1 emits to start a leadership transfer.
 fn hands_over(to: u16, cause: Cause) -> Vec<Effect> {
     let message = ElectionMessage::HandingOver { leadership: leadership(2, 1), cause };
     vec![send(to, message), Effect::HandOver { to: member(to), term: Term(2), cause, with_entries: true }]
 }
 
-/// E4: the lead moves to the least-loaded node when that node has been much less loaded for the hold time (30 s) and the cool-down after
-/// the election (60 s) is over. The old coordinator records the hand-over.
+/// E4: leadership moves to the least-loaded node once it has been much less loaded for the hold time (30 s) and the
+/// post-election cooldown (60 s) has elapsed. The old coordinator records the transfer.
 #[test]
 fn e4_hands_over_to_the_least_loaded_after_hold_and_cool_down() {
     let mut election = coordinator();
@@ -62,7 +63,7 @@ fn e4_hands_over_to_the_least_loaded_after_hold_and_cool_down() {
     );
 }
 
-/// E4, E7: the new coordinator records which node handed over, and why.
+/// E4, E7: the new coordinator records the previous coordinator and the cause of the transfer.
 #[test]
 fn e7_the_successor_records_who_handed_over_and_why() {
     let mut election = follower(3, 0);
@@ -75,7 +76,7 @@ fn e7_the_successor_records_who_handed_over_and_why() {
     assert_eq!(result.vacancy, Some(leadership(1, 1)));
 }
 
-/// E4: another node must be much less loaded for 30 s without a break.
+/// E4: the target must be much less loaded for 30 consecutive seconds.
 #[test]
 fn e4_a_break_begins_the_hold_time_anew() {
     let mut election = coordinator();
@@ -86,7 +87,7 @@ fn e4_a_break_begins_the_hold_time_anew() {
     assert_eq!(watch(&mut election, 120_100, 121_000, [50, 450]).map(|(at, _)| at), Some(120_100));
 }
 
-/// E4: the loads are unknown while this process is paused, so the hold time begins anew.
+/// E4: loads are unknown while the process is paused, so the hold timer restarts.
 #[test]
 fn e4_a_pause_begins_the_hold_time_anew() {
     let mut election = coordinator();
@@ -95,8 +96,8 @@ fn e4_a_pause_begins_the_hold_time_anew() {
     assert!(watch(&mut election, 125_000, 125_000, [50, 50]).is_some());
 }
 
-/// E4: the cost of leading is subtracted from the coordinator's load before the gap is compared with the margin. Under a high load the gap
-/// must also be a quarter of that load, because chance alone makes smaller ones.
+/// E4: the leadership overhead is subtracted from the coordinator's load before comparing the gap with the margin.
+/// Under high load, the gap must also reach a quarter of that load, because smaller gaps occur at random.
 #[test]
 fn e4_a_gap_below_the_margin_does_not_move_the_lead() {
     let mut election = coordinator();
@@ -108,7 +109,7 @@ fn e4_a_gap_below_the_margin_does_not_move_the_lead() {
     assert_eq!(watch(&mut election, 0, 200 * SECOND, [3000, 3000]), None, "9.75 is less than a quarter of 40");
 }
 
-/// E4: the lead moves only to a node that is Active, heard and caught up.
+/// E4: the target must be Active, reachable and caught up.
 #[test]
 fn e4_the_lead_moves_only_to_a_node_that_could_lead_at_once() {
     for obstacle in [
@@ -130,14 +131,13 @@ fn e4_the_lead_moves_only_to_a_node_that_could_lead_at_once() {
     }
 }
 
-/// E4: strategy `raft` has no voluntary hand-over.
 #[test]
 fn e4_strategy_raft_has_no_voluntary_hand_over() {
     let mut election = coordinator_with(Settings { strategy: Strategy::Raft, ..settings(1) });
     assert_eq!(watch(&mut election, 0, 300 * SECOND, [0, 0]), None);
 }
 
-/// E4: after a node was not ready to take over, the next attempt waits for the cool-down.
+/// E4: after a transfer is rejected, the next attempt waits for the cooldown.
 #[test]
 fn e4_a_refusal_is_followed_by_a_cool_down() {
     let mut election = coordinator();
@@ -147,8 +147,8 @@ fn e4_a_refusal_is_followed_by_a_cool_down() {
     assert_eq!(again, at + 60 * SECOND + 100);
 }
 
-/// E4: with a preferred order, load decides only among nodes of equal preference. The lead goes back to a preferred node when that node has
-/// been ready for the hold time.
+/// E4: with a preference list, load only breaks ties. Leadership returns to a preferred node once it has been ready for
+/// the hold time.
 #[test]
 fn e4_the_lead_goes_back_to_a_preferred_node_after_the_hold_time() {
     let prefer = |order: &[u16]| Settings { prefer: order.iter().copied().map(node).collect(), ..settings(1) };
@@ -160,7 +160,7 @@ fn e4_the_lead_goes_back_to_a_preferred_node_after_the_hold_time() {
     let (at, effects) = watch(&mut election, 60_000, 60_000, [900, 0]).unwrap();
     assert_eq!((at, effects), (60_000, hands_over(2, Cause::Preferred)));
 
-    // Node 2 comes back long after the election. From then on it must be ready for 30 s.
+    // Node 2 recovers long after the election and must then be ready for 30 s.
     let mut election = coordinator_with(prefer(&[2, 1]));
     election.step(ms(0), suspected(2));
     assert_eq!(watch(&mut election, 0, 200_000, [0, 0]), None);
@@ -169,7 +169,7 @@ fn e4_the_lead_goes_back_to_a_preferred_node_after_the_hold_time() {
     assert_eq!(at, 230_100);
 }
 
-/// E1: in a round, the preferred order counts more than the load.
+/// E1: in a round, preference takes priority over load.
 #[test]
 fn e1_a_preferred_node_is_nominated_before_a_less_loaded_one() {
     let mut election = follower_with(Settings { prefer: vec![node(3), node(1)], ..settings(2) }, 0);
@@ -186,21 +186,21 @@ fn stop() -> Input {
     Input::Own { load: Load::from_hundredths(500), state: NodeState::Stopping }
 }
 
-/// E4: a coordinator that is told to stop hands over at once, even during the cool-down. It asks an Active node before a less loaded
-/// Recovering one.
+/// E4: a stopping coordinator transfers leadership immediately, even during the cooldown. It tries an Active node
+/// before a less loaded Recovering one.
 #[test]
 fn e4_a_coordinator_that_is_told_to_stop_hands_over_at_once() {
     let mut election = coordinator();
     election.step(ms(5), report(2, 0, NodeState::Recovering));
     election.step(ms(5), report(3, 900, NodeState::Active));
     assert_eq!(election.step(ms(6), stop()), hands_over(3, Cause::PlannedStop));
-    // Node 3 is not ready. So after the back-off node 2 is asked, though it is Recovering.
+    // Node 3 is not ready, so after the backoff node 2 is tried even though it is Recovering.
     election.step(ms(7), Input::HandOverRefused { term: Term(2), why: "no".into() });
     assert_eq!(election.step(ms(46), Input::Tick), []);
     assert_eq!(election.step(ms(47), Input::Tick), hands_over(2, Cause::PlannedStop));
 }
 
-/// E4: a coordinator that is told to stop keeps the lead if no other voter is ready.
+/// E4: a stopping coordinator remains leader if no other voter is ready.
 #[test]
 fn e4_a_stopping_coordinator_keeps_the_lead_if_nobody_is_ready() {
     let mut election = coordinator();
@@ -212,7 +212,7 @@ fn e4_a_stopping_coordinator_keeps_the_lead_if_nobody_is_ready() {
     }
 }
 
-/// E5: a node that is stopping calls no round and accepts no nomination, and other nodes do not nominate it.
+/// E5: a stopping node starts no round, accepts no nomination and is not nominated by other nodes.
 #[test]
 fn e5_a_stopping_node_is_no_candidate() {
     let mut election = follower(2, 0);
@@ -232,8 +232,8 @@ fn e5_a_stopping_node_is_no_candidate() {
     assert_eq!(caller.step(ms(13), received(2, answer)), [campaign(Campaign::AgreedDeath, 1)], "it nominates itself");
 }
 
-/// E4: a coordinator hands over when its disk has finished no sync for 500 ms, whatever the loads are. It does not hand over to a node
-/// whose own disk is slow.
+/// E4: a coordinator transfers leadership after 500 ms without a completed fsync, regardless of load, but never to a
+/// node with a slow disk.
 #[test]
 fn e4_a_coordinator_whose_disk_stalls_hands_over() {
     let mut election = coordinator();
@@ -249,8 +249,8 @@ fn e4_a_coordinator_whose_disk_stalls_hands_over() {
     assert_eq!(follower.step(ms(1000), disk(5000)), [], "only the coordinator has a lead to give up");
 }
 
-/// E4: a coordinator hands over when no majority has confirmed an entry for 2 s. Its link may let heartbeats pass and lose whatever is
-/// larger, so the new leader does not wait for entries that are on their way.
+/// E4: a coordinator transfers leadership after 2 s without a quorum acknowledgment. Its network link may deliver
+/// heartbeats but drop larger messages, so the new leader does not wait for in-flight entries.
 #[test]
 fn e4_a_coordinator_whose_entries_nobody_confirms_hands_over() {
     let mut election = coordinator();
@@ -263,7 +263,7 @@ fn e4_a_coordinator_whose_entries_nobody_confirms_hands_over() {
     assert_eq!((sent, *to), (&hands_over(2, Cause::HandOver)[0], member(2)));
 }
 
-/// E4: a coordinator that is to leave the membership hands over at once, unless the time in which it must not lead is over.
+/// E4: a coordinator that is being removed transfers leadership immediately, unless the step-down request has expired.
 #[test]
 fn e4_a_coordinator_that_is_to_leave_the_membership_hands_over() {
     let mut election = coordinator();
@@ -275,7 +275,7 @@ fn e4_a_coordinator_that_is_to_leave_the_membership_hands_over() {
     assert_eq!(stays.step(ms(5010), Input::GiveUpLead { until: ms(5010) }), [], "that time is over already");
 }
 
-/// While a member is replaced, its node has two incarnations. Only heartbeats of the incarnation that is a voter count.
+/// During a member replacement, the node has two incarnations. Only heartbeats from the voter are accepted.
 #[test]
 fn only_the_incarnation_that_is_a_voter_counts() {
     let mut election = coordinator();

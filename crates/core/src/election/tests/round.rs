@@ -1,4 +1,4 @@
-//! Rounds: when a node calls one, what the others answer, and which node is nominated (E1, E3).
+//! Tests for starting rounds, responding to them and choosing a nominee (E1, E3).
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn e1_the_least_loaded_by_the_frozen_loads_is_nominated() {
     );
 }
 
-/// E1: among equal loads the lowest id is nominated. Here that is the caller itself, which then campaigns.
+/// E1: the lowest ID breaks a load tie. Here that is the initiator, which then campaigns.
 #[test]
 fn e1_equal_loads_go_to_the_lowest_id() {
     let mut election = caller(2, 20);
@@ -24,7 +24,7 @@ fn e1_equal_loads_go_to_the_lowest_id() {
     );
 }
 
-/// E1: a node that is one entry behind is not nominated, however low its load is, because Raft would never elect it.
+/// E1: a node that is one entry behind is not nominated, regardless of load, because Raft would never elect it.
 #[test]
 fn e1_a_shorter_log_is_never_nominated() {
     let mut election = caller(2, 50);
@@ -35,7 +35,7 @@ fn e1_a_shorter_log_is_never_nominated() {
     );
 }
 
-/// E5: a Recovering node is nominated only if no Active electable node answered.
+/// E5: a Recovering node is nominated only if no electable Active node responded.
 #[test]
 fn e5_an_active_node_is_nominated_before_a_recovering_one() {
     let recovering = Standing { state: NodeState::Recovering, ..standing(3, 0, GONE) };
@@ -59,7 +59,7 @@ fn e5_an_active_node_is_nominated_before_a_recovering_one() {
     );
 }
 
-/// E3: a node answers after it has probed the coordinator itself, and names the latest leadership that it knows.
+/// E3: a node responds only after probing the coordinator, and includes the latest leadership that it knows.
 #[test]
 fn e3_a_node_probes_the_coordinator_before_it_answers() {
     let mut election = follower(3, 70);
@@ -75,7 +75,8 @@ fn e3_a_node_probes_the_coordinator_before_it_answers() {
     assert_eq!(election.step(ms(13), found(id, GONE)), [], "one answer per round");
 }
 
-/// E3: a node that knows a later term does not probe the older coordinator, and answers "unknown". So no majority can agree on that death.
+/// E3: a node that knows a later term reports `Unknown` without probing the old coordinator, so no agreed death is
+/// possible.
 #[test]
 fn e3_an_older_leadership_is_not_probed() {
     let mut election = follower(3, 70);
@@ -88,7 +89,6 @@ fn e3_an_older_leadership_is_not_probed() {
     );
 }
 
-/// E3: the coordinator itself answers that it leads.
 #[test]
 fn e3_the_coordinator_answers_that_it_leads() {
     let mut election = Election::new(settings(1), 0);
@@ -102,7 +102,7 @@ fn e3_the_coordinator_answers_that_it_leads() {
     );
 }
 
-/// E3: a coordinator whose process was restarted says itself that it does not lead any longer, so nobody waits for its lease.
+/// E3: a restarted coordinator reports itself as gone, so no node has to wait for its lease to expire.
 #[test]
 fn e3_a_restarted_coordinator_says_that_it_is_gone() {
     let mut restarted = Election::new(settings(1), 0);
@@ -119,8 +119,8 @@ fn e3_a_restarted_coordinator_says_that_it_is_gone() {
     assert_eq!(other.step(ms(10), received(1, ask)), [send(1, answer)], "node 3 takes its word, without a probe");
 }
 
-/// E3: one node alone cannot replace a coordinator that the others hear. It repeats the round quickly six times, because the others may
-/// learn of a death milliseconds later. Then it waits for the back-off.
+/// E3: a single node cannot depose a coordinator that the others can reach. It makes six quick retries, because the
+/// others may detect a crash milliseconds later, and then backs off.
 #[test]
 fn e3_one_node_alone_cannot_replace_a_coordinator() {
     let mut election = caller(2, 0);
@@ -150,7 +150,7 @@ fn e3_one_node_alone_cannot_replace_a_coordinator() {
     assert_eq!(election.phase(), Phase::Idle);
 }
 
-/// E3: if a majority sees no working coordinator, but does not find it gone, the nominee campaigns by pre-vote.
+/// E3: if a quorum has no working coordinator but does not report it as gone, the nominee uses pre-vote.
 #[test]
 fn e3_without_an_agreed_death_the_nominee_campaigns_by_pre_vote() {
     let mut election = caller(2, 0);
@@ -160,7 +160,7 @@ fn e3_without_an_agreed_death_the_nominee_campaigns_by_pre_vote() {
     );
 }
 
-/// E3: a nominee that did not find the coordinator gone itself is told to campaign by pre-vote, whatever the majority found.
+/// E3: a nominee whose own verdict is not `Gone` is nominated for a pre-vote, regardless of the quorum's verdicts.
 #[test]
 fn e3_a_nominee_that_did_not_find_the_death_campaigns_by_pre_vote() {
     let mut settings = settings(2);
@@ -186,7 +186,7 @@ fn e3_a_nominee_that_did_not_find_the_death_campaigns_by_pre_vote() {
     );
 }
 
-/// E1: without answers from a majority, the round ends after 60 ms, and the next one begins after the back-off.
+/// E1: without responses from a quorum, the round times out after 60 ms and the next one starts after the backoff.
 #[test]
 fn e1_without_a_majority_nobody_is_nominated() {
     let mut election = caller(2, 0);
@@ -196,7 +196,6 @@ fn e1_without_a_majority_nobody_is_nominated() {
     assert_eq!(election.step(ms(110), Input::Tick), round_effects(2, 2), "the back-off is over");
 }
 
-/// E1: a round does not wait for a node that is taken for lost.
 #[test]
 fn e1_a_round_does_not_wait_for_a_lost_node() {
     let mut election = caller(2, 0);
@@ -204,7 +203,7 @@ fn e1_a_round_does_not_wait_for_a_lost_node() {
     assert_eq!(election.phase(), Phase::Idle, "the round has ended at once, without a majority");
 }
 
-/// E1: a later leadership in an answer ends the round, and is learned.
+/// E1: a later leadership in a response is recorded and cancels the round.
 #[test]
 fn e1_a_later_leadership_ends_the_round() {
     let mut election = caller(2, 0);
@@ -216,7 +215,7 @@ fn e1_a_later_leadership_ends_the_round() {
     assert_eq!(election.phase(), Phase::Idle);
 }
 
-/// E1: an answer counts only in the round that it names, and only if it is about the node that sent it.
+/// E1: a response is accepted only if it matches the current round and carries the sender's own standing.
 #[test]
 fn e1_answers_count_in_their_own_round_only() {
     let mut election = caller(2, 50);
@@ -225,8 +224,8 @@ fn e1_answers_count_in_their_own_round_only() {
     assert_eq!(election.phase(), Phase::Calling);
 }
 
-/// E3: if a nominee does not win in time, the next in rank of the same round is nominated. When no candidate is left, an alarm is raised,
-/// and a new round is called after the back-off.
+/// E3: if the nominee times out, the round's next-ranked node is nominated. When no candidate is left, an alarm is
+/// raised and a new round starts after the backoff.
 #[test]
 fn e3_after_a_silent_nominee_the_next_in_rank_is_nominated() {
     let mut election = caller(2, 50);
@@ -242,7 +241,7 @@ fn e3_after_a_silent_nominee_the_next_in_rank_is_nominated() {
     assert_eq!(election.step(ms(353), Input::Tick), round_effects(2, 2));
 }
 
-/// E3: a nominee that accepts a pre-vote campaign gets the lease as extra time, but only once.
+/// E3: accepting a pre-vote nomination extends the deadline by the lease, but only once.
 #[test]
 fn e3_a_nominee_with_a_pre_vote_gets_the_lease_as_extra_time() {
     let mut election = caller(2, 50);
@@ -257,7 +256,7 @@ fn e3_a_nominee_with_a_pre_vote_gets_the_lease_as_extra_time() {
     assert_eq!(election.step(ms(463), Input::Tick), [campaign(Campaign::PreVote, 1)]);
 }
 
-/// E1: after all nodes have restarted, none knows a coordinator. So a round is called for that reason, and the nominee campaigns by
+/// E1: after a full cluster restart, no coordinator is known, so a round starts with that cause and the nominee uses
 /// pre-vote.
 #[test]
 fn e1_after_a_restart_of_everything_a_round_is_called() {
@@ -274,7 +273,7 @@ fn e1_after_a_restart_of_everything_a_round_is_called() {
     );
 }
 
-/// E1: a question is answered only if it comes from the caller of the round that it names.
+/// E1: a query is ignored unless it comes from the round's initiator.
 #[test]
 fn e1_a_question_in_another_nodes_name_is_not_answered() {
     let mut election = follower(3, 0);
@@ -282,7 +281,8 @@ fn e1_a_question_in_another_nodes_name_is_not_answered() {
     assert_eq!(election.step(ms(10), received(1, foreign)), []);
 }
 
-/// E1: a coordinator that believes that it still leads is not nominated, however low its load is, because its Raft cannot campaign.
+/// E1: a coordinator that is still Raft leader locally is not nominated, regardless of load, because it cannot
+/// campaign.
 #[test]
 fn e1_a_coordinator_that_believes_that_it_leads_is_not_nominated() {
     let mut election = follower(2, 50);
@@ -294,7 +294,7 @@ fn e1_a_coordinator_that_believes_that_it_leads_is_not_nominated() {
     assert_eq!(election.step(ms(13), received(3, other)), [campaign(Campaign::PreVote, 1)]);
 }
 
-/// E3: an `Ok` of another node than the nominee does not give the nominee more time.
+/// E3: an `Ok` from a node other than the nominee does not extend the deadline.
 #[test]
 fn e3_only_the_nominees_own_ok_gives_it_more_time() {
     let mut election = caller(2, 50);
@@ -303,8 +303,8 @@ fn e3_only_the_nominees_own_ok_gives_it_more_time() {
     assert_eq!(election.step(ms(163), Input::Tick), [campaign(Campaign::PreVote, 1)]);
 }
 
-/// E1: when a later term without a leader is known, the cause of the round is that there is no coordinator. The old one's death does not
-/// matter any longer, and this node does not probe it.
+/// E1: if a later term without a leader is known, the round's cause is `NoCoordinator`. The old coordinator's failure
+/// is irrelevant, so it is not probed.
 #[test]
 fn e1_a_later_term_without_a_leader_changes_the_cause_of_the_round() {
     let mut election = follower(2, 0);
@@ -314,7 +314,7 @@ fn e1_a_later_term_without_a_leader_changes_the_cause_of_the_round() {
     assert_eq!(election.step(ms(45), Input::Tick), [ask(1), ask(3)]);
 }
 
-/// E1: what was tried in one vacancy does not delay the first round of the next.
+/// E1: attempts for one vacancy do not delay the first round for the next.
 #[test]
 fn e1_a_new_vacancy_does_not_wait_for_the_old_back_off() {
     let mut election = caller(2, 0);
@@ -325,7 +325,7 @@ fn e1_a_new_vacancy_does_not_wait_for_the_old_back_off() {
     assert_eq!(election.phase(), Phase::Calling);
 }
 
-/// E3: a coordinator is heard again, and then lost once more. The second time, rounds are repeated as quickly as the first time.
+/// E3: if a coordinator recovers and is then suspected again, the quick retry budget is reset.
 #[test]
 fn e3_after_a_second_loss_rounds_are_repeated_quickly_again() {
     let mut election = follower_with(Settings { quick_retries: 1, ..settings(2) }, 0);
@@ -343,7 +343,7 @@ fn e3_after_a_second_loss_rounds_are_repeated_quickly_again() {
     assert_eq!(election.step(ms(19), Input::Tick), round_effects(2, 4));
 }
 
-/// E1: a frozen load stays the same even if a question or an answer comes twice (found by the model checker).
+/// E1: duplicate queries and responses do not change a frozen load (found by the model checker).
 #[test]
 fn e1_a_repeated_question_or_answer_does_not_change_the_load() {
     let mut election = follower(3, 70);
@@ -358,7 +358,7 @@ fn e1_a_repeated_question_or_answer_does_not_change_the_load() {
     caller.step(ms(1), Input::Raft(RaftView { voters: (1..=5).map(member).collect(), ..view(1, Some(1)) }));
     caller.step(ms(10), suspected(1));
     caller.step(ms(11), found(round(2, 1), GONE));
-    // Node 5 does not answer, so the round stays open.
+    // Node 5 does not respond, so the round stays open.
     assert_eq!(caller.step(ms(12), received(4, response(round(2, 1), standing(4, 70, GONE), None))), []);
     for load in [60, 0] {
         assert_eq!(caller.step(ms(12), received(3, response(round(2, 1), standing(3, load, GONE), None))), []);
@@ -366,15 +366,15 @@ fn e1_a_repeated_question_or_answer_does_not_change_the_load() {
     assert_eq!(caller.step(ms(70), Input::Tick), [campaign(Campaign::AgreedDeath, 1)], "the first answer counts: 0.60");
 }
 
-/// E1: a node answers all callers that ask about the same vacancy with the same load, though its load changes within milliseconds.
-/// Otherwise each caller could nominate another node.
+/// E1: a node reports the same load to all initiators for one vacancy, even though its load changes within
+/// milliseconds. Otherwise the initiators could nominate different nodes.
 #[test]
 fn e1_all_callers_in_one_vacancy_get_the_same_load() {
     let mut election = follower(3, 70);
     let ask = query(round(2, 1), Some(leadership(1, 1)), Cause::ConnectionRefused);
     election.step(ms(10), received(2, ask));
     election.step(ms(11), own(5));
-    // This node then calls a round itself. By its present load it would be the first in rank.
+    // This node then starts its own round. With its current load, it would rank first.
     election.step(ms(12), suspected(1));
     election.step(ms(13), found(round(3, 1), GONE));
     let standings = vec![standing(2, 50, GONE), standing(3, 70, GONE)];
@@ -384,8 +384,8 @@ fn e1_all_callers_in_one_vacancy_get_the_same_load() {
     );
 }
 
-/// E1: a load is frozen only for the time of one round, and only for one vacancy. A vacancy may last for hours, and then an old load must
-/// not decide.
+/// E1: a load is frozen for one round timeout and one vacancy only. A vacancy can last for hours, and a stale load must
+/// not decide the election.
 #[test]
 fn e1_a_load_is_frozen_only_for_the_time_of_a_round() {
     let mut election = follower(3, 70);

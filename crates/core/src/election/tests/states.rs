@@ -1,4 +1,4 @@
-//! Failed nodes (E5), the dead-man switch and the strategy `raft` (E6).
+//! Tests for Failed nodes (E5), the dead-man switch and the `raft` strategy (E6).
 
 use super::*;
 
@@ -6,7 +6,8 @@ fn own_state(state: NodeState) -> Input {
     Input::Own { load: Load::from_hundredths(20), state }
 }
 
-/// E5: a Failed node drops its round, answers nothing and calls no round. When it works again, it first waits for the back-off.
+/// E5: a Failed node abandons its round, sends no responses and starts no rounds. After recovering, it first waits for
+/// the backoff.
 #[test]
 fn e5_a_failed_node_takes_part_in_nothing() {
     let mut election = caller(2, 20);
@@ -20,7 +21,7 @@ fn e5_a_failed_node_takes_part_in_nothing() {
     assert_eq!(election.step(ms(20_041), Input::Tick), round_effects(2, 2));
 }
 
-/// E5: a Recovering node answers a round, and its standing says that it is Recovering.
+/// E5: a Recovering node responds to a round and reports its state in its standing.
 #[test]
 fn e5_a_recovering_node_answers() {
     let mut election = follower(3, 0);
@@ -31,8 +32,8 @@ fn e5_a_recovering_node_answers() {
     assert_eq!(election.step(ms(11), found(id, GONE)), [send(2, response(id, recovering, Some(leadership(1, 1))))]);
 }
 
-/// E6: after 5 s without a coordinator Raft's own elections are switched on. They stay on until there has been a coordinator again. Then
-/// the next round that a majority answers switches them off.
+/// E6: native elections are enabled after 5 s without a coordinator. Once there has been a coordinator again, the next
+/// round that reaches a quorum disables them.
 #[test]
 fn e6_the_dead_man_switch_lets_raft_elect_by_itself() {
     let mut election = caller(2, 20);
@@ -63,8 +64,8 @@ fn e6_the_dead_man_switch_lets_raft_elect_by_itself() {
     assert_eq!(effects, [off, campaign(Campaign::AgreedDeath, 1)]);
 }
 
-/// E6, E7: with strategy `raft` no round is called. The leader that Raft elects announces itself, and records the loads from the
-/// heartbeats.
+/// E6, E7: with strategy `raft`, no round is started. The leader elected by Raft announces itself and records the loads
+/// from heartbeats.
 #[test]
 fn e6_with_strategy_raft_no_round_is_called() {
     let mut election = Election::new(Settings { strategy: Strategy::Raft, ..settings(2) }, 0);

@@ -1,8 +1,8 @@
-//! A Bloom filter, which shows that an id is not in a set.
+//! A blocked Bloom filter for fast negative lookups of request IDs.
 
 use super::Id;
 
-/// The hash of an id. A filter needs only this hash.
+/// The hash of an ID, computed once and reused for every filter.
 #[derive(Clone, Copy)]
 pub(super) struct Hash(u64);
 
@@ -10,8 +10,8 @@ pub(super) struct Hash(u64);
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Hash {
-    /// Mixes both halves of the id into all bits, since clients may put their counter into any bytes of the id. A client that picks
-    /// colliding ids only slows down its own lookups: one search in each run instead of none.
+    /// Mixes both halves of the ID into all bits, since clients may put a counter in any of its bytes. A client that
+    /// picks colliding IDs only slows down its own lookups, which then search each run.
     pub fn of(id: &Id) -> Hash {
         let id = u128::from_be_bytes(*id);
         let mixed = ((id >> 64) as u64).wrapping_mul(MULTIPLIER);
@@ -21,22 +21,21 @@ impl Hash {
     }
 }
 
-/// A Bloom filter (Bloom 1970) over the ids of a group of runs. A new request is in none of them, and for nearly every new id the filter
-/// shows that without a search. All bits of an id are in one cache line, so that a lookup costs one access to memory (Putze, Sanders and
-/// Singler, Cache-, Hash- and Space-Efficient Bloom Filters, 2007).
+/// A Bloom filter (Bloom 1970) over the IDs in a group of runs. It rules out almost every new request ID without a
+/// search. All bits for an ID are in one cache line, so a lookup costs one memory access (Putze, Sanders and Singler,
+/// Cache-, Hash- and Space-Efficient Bloom Filters, 2007).
 #[derive(Debug)]
 pub(super) struct Filter(Vec<Line>);
 
-/// A cache line.
 #[derive(Clone, Debug, Default)]
 #[repr(align(64))]
 struct Line([u64; 8]);
 
-/// How many bits each id sets.
+/// Number of bits set per ID.
 const BITS: u32 = 6;
 
 impl Filter {
-    /// A filter for `count` ids, with sixteen bits for each.
+    /// Builds a filter for `count` IDs, sized at 16 bits per ID.
     pub fn of(count: usize, ids: impl Iterator<Item = Hash>) -> Filter {
         let mut filter = Filter(vec![Line::default(); count / 32 + 1]);
         for id in ids {
@@ -58,8 +57,8 @@ impl Filter {
     }
 }
 
-/// The bits that an id sets in its line. Each is given as the index of a word and a mask, which come from nine bits of the hash. The hash
-/// is mixed once more before, because its highest bits have already chosen the line.
+/// Returns the bits that an ID sets in its cache line, as (word index, mask) pairs derived from nine hash bits each.
+/// The hash is remixed first, because its top bits already selected the line.
 fn bits(Hash(hash): Hash) -> impl Iterator<Item = (usize, u64)> {
     let mixed = hash.wrapping_mul(MULTIPLIER);
     (1..=BITS).map(move |number| {
@@ -72,8 +71,8 @@ fn bits(Hash(hash): Hash) -> impl Iterator<Item = (usize, u64)> {
 mod tests {
     use super::*;
 
-    /// Clients may draw their ids at random or count them, in any bytes of the id. In each case the filter misses no id of the set, and
-    /// takes fewer than one in 250 others for a member.
+    /// IDs may be random or contain a counter in any bytes. For each pattern, the filter has no false negatives and a
+    /// false positive rate below 1 in 250.
     #[test]
     fn no_id_is_missed_and_false_positives_are_rare() {
         let random = |number: u64| {

@@ -1,27 +1,27 @@
-//! A run: a compact block of answers that never changes.
+//! A sorted run: a compact, immutable block of cached results.
 
 use image_cloud_base::protocol::codec;
 
 use super::{Content, Id, Outcome, StoredAnswer};
 
-/// Encoded answers, in the order of their ids. Each takes 16 bytes for the id, 4 for the position of its end, and some 16 for the answer to
-/// a command with one operation. Decoded, the id and the answer take 56 bytes.
+/// Encoded results, sorted by ID. Each takes 16 bytes for the ID, 4 for its end offset and about 16 for the result of a
+/// single-operation command, compared with 56 bytes when decoded.
 #[derive(Debug)]
 pub(super) struct Run {
     ids: Vec<Id>,
-    /// Where each answer ends in `answers`.
+    /// End offset of each result in `answers`.
     ends: Vec<u32>,
     answers: Vec<u8>,
-    /// The lowest commit and the lowest revision of the run. Answers are stored relative to them, since small numbers take few bytes.
+    /// The lowest commit and revision in the run. Results store deltas from these, which encode in fewer bytes.
     commit: u64,
     revision: u64,
 }
 
-/// An encoded answer: the hash of its request, its commit and revision relative to those of the run, and the outcome.
+/// An encoded result: request fingerprint, commit delta, revision delta and outcome.
 type Row = ([u8; size_of::<Content>()], u64, u64, Outcome);
 
 impl Run {
-    /// Encodes these answers, which must be in the order of their ids.
+    /// Encodes `entries`, which must be sorted by ID.
     pub fn of(entries: &[(Id, StoredAnswer)]) -> Run {
         debug_assert!(entries.is_sorted_by(|one, next| one.0 < next.0), "a run is out of order");
         let lowest = |number: fn(&StoredAnswer) -> u64| entries.iter().map(|(_, kept)| number(kept)).min().unwrap_or(0);
@@ -46,7 +46,7 @@ impl Run {
         self.ids.binary_search(id).ok().map(|index| self.answer(index))
     }
 
-    /// The answer that belongs to the id at `index` in [`Run::ids`].
+    /// Decodes the result for the ID at `index` in [`Run::ids`].
     pub fn answer(&self, index: usize) -> StoredAnswer {
         let begin = index.checked_sub(1).map_or(0, |before| self.ends[before]);
         let row = &self.answers[begin as usize..self.ends[index] as usize];

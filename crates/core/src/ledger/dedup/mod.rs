@@ -1,10 +1,10 @@
-//! Stores the answers to writes, so that a repeated request gets its first answer and is not done again. The answers are replicated state:
-//! they survive a change of leader and are part of snapshots.
+//! Request deduplication: caches write results so that a retried request returns its original result instead of being
+//! applied again. The table is replicated state, so it survives leader changes and is included in snapshots.
 //!
-//! A busy cluster gives 1.5 million answers in the minute for which each is stored. In an ordered map an answer takes 190 bytes. All of
-//! them together would exceed their limit of 256 MiB, and writes would be refused. So only the latest answers are in a map. The others are
-//! in sorted runs (`run.rs`), at 38 bytes each. Most requests are new, so their ids are in none of the runs. Bloom filters show that
-//! without a search (`filter.rs`).
+//! A busy cluster produces 1.5 million results within the one-minute retention period. At 190 bytes each in an ordered
+//! map, they would exceed the 256 MiB limit and writes would be rejected. Only the newest results are therefore kept in
+//! a map; the rest are stored in sorted runs (`compact_run.rs`) at 38 bytes each. Most requests are new, and Bloom
+//! filters (`bloom_filter.rs`) rule out their IDs without searching the runs.
 
 mod bloom_filter;
 mod compact_run;
@@ -25,37 +25,38 @@ use self::bloom_filter::Hash;
 use self::table::AnswerTable;
 use super::clock;
 
-/// How long an answer is stored at least, in milliseconds: 60 s. A client that tries again later than that must first find out whether its
-/// request was done.
+/// Minimum retention of a cached result, in milliseconds (60 s). A client that retries later must first check whether
+/// its request was applied.
 pub const ANSWERS_KEPT_MS: u64 = 60_000;
 
-/// How long the ledger stores at least the answer to a command that left no trace in an image's record, in milliseconds. The command's
-/// signature may be valid for that long: its date may be two minutes ahead, and it is accepted until two minutes after that date.
+/// Minimum retention of the result of a command that was not added to an image's record, in milliseconds. Covers the
+/// validity of the command's signature, whose timestamp may be two minutes ahead and is accepted for another two
+/// minutes.
 pub(super) const WITHOUT_TRACE_KEPT_MS: u64 = 2 * SIGNED_WITHIN_MS;
 
-/// The span of time that a generation of answers covers, in milliseconds. The answers of a generation are forgotten together.
+/// Time span covered by one generation, in milliseconds. A generation's results expire together.
 const GENERATION_MS: u64 = 10_000;
 
-/// The bytes that are counted for an answer, without its results. It really takes some 40 bytes in a run, and up to 190 in the map of the
-/// latest answers.
+/// Bytes charged per cached result, excluding per-operation results. The actual size is about 40 bytes in a run and up
+/// to 190 in the map.
 const ANSWER_BYTES: u64 = 64;
 
-/// A hash of what a request asks for: the first 8 bytes of a BLAKE3-256. It guards against mistakes, not attacks: a client that finds two
-/// requests with the same hash gets the first answer for its second request, too.
+/// A hash of a request's contents: the first 8 bytes of its BLAKE3-256. It detects mistakes, not attacks: a client that
+/// finds a collision gets the first request's result for the second.
 type Content = u64;
 
-/// The id under which an answer is stored. For an anonymous caller it is the id of the request, for an authenticated caller a hash of the
-/// caller and that id.
+/// The ID under which a result is cached: the request ID for an anonymous caller, or a hash of the caller and request
+/// ID for an authenticated one.
 type Id = [u8; 16];
 
-/// The id of an answer, and the table that it is in. Anonymous callers choose their ids freely. They have a table of their own, so that
-/// none of these ids can meet the hash for an authenticated caller.
+/// A result's ID and the table that holds it. Anonymous callers choose arbitrary IDs, so they use a separate table to
+/// prevent collisions with authenticated callers' hashes.
 enum Key {
     OfAnyone(Id),
     OfKnown(Id),
 }
 
-/// The stored answers, in generations. Each generation is forgotten as a whole.
+/// Cached results, grouped into generations that expire as a unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Answers {
     generations: VecDeque<Generation>,
@@ -63,20 +64,19 @@ pub(super) struct Answers {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Generation {
-    /// When the first answer was added.
+    /// When the first result was added.
     begun: Stamp,
-    /// When the last answer was added.
+    /// When the last result was added.
     last: Stamp,
-    /// Answers to anonymous callers, by the ids that they sent. If a client numbers its requests, these ids are consecutive.
+    /// Results for anonymous callers, keyed by request ID. The IDs are consecutive if a client numbers its requests.
     of_anyone: AnswerTable,
-    /// Answers to authenticated callers, by a hash of the caller and the id.
+    /// Results for authenticated callers, keyed by a hash of the caller and request ID.
     of_known: AnswerTable,
 }
 
-/// An answer as it is stored, with the hash of what its request asked for. Most commands have one operation, so the form for one result is
-/// the smallest.
+/// A cached result and its request's fingerprint. The layout is optimized for the common case of a single operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-// The lists of released forms know the type by this name.
+// The released format fixtures use this type name.
 #[serde(rename = "Kept")]
 struct StoredAnswer {
     content: Content,
@@ -88,21 +88,21 @@ struct StoredAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Outcome {
     One(KvResult),
-    /// An `Arc<Vec<_>>` is one word. An `Arc<[_]>` also has a length, which would make every answer larger.
+    /// `Arc<Vec<_>>` is one word. `Arc<[_]>` is a fat pointer and would enlarge every cached result.
     Several(Arc<Vec<KvResult>>),
     Refused(Box<Refused>),
     Image(Box<ImageDone>),
 }
 
-/// Whether a request was answered before.
+/// The outcome of looking up a request ID.
 pub(super) enum Known {
     New,
     Answered(Answer),
-    /// The id was used for a request that asked for something else.
+    /// The ID was already used for a different request.
     OtherContent,
 }
 
-/// Hashes the operations of a write. The id and the caller of the request are not part of the hash.
+/// Hashes a write's operations. The request ID and the caller are excluded.
 pub(super) fn content(operations: &[KvOperation]) -> Content {
     let mut hasher = blake3::Hasher::new();
     for operation in operations {
@@ -127,8 +127,7 @@ pub(super) fn content(operations: &[KvOperation]) -> Content {
     short_hash(&hasher)
 }
 
-/// Hashes the image and the action of a command. Its terms, node and signature are not part of the hash, because they may differ when the
-/// request is repeated.
+/// Hashes a command's image and action. The terms, node and signature are excluded, because they may differ on a retry.
 pub(super) fn content_of_image(command: &ImageCommand) -> Content {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&command.image.0);
@@ -161,8 +160,7 @@ impl Key {
     }
 }
 
-/// Hashes the number of the operation's kind, then each field after its length. So different operations never give the hasher the same
-/// bytes.
+/// Hashes the operation's tag followed by its length-prefixed fields, which makes the encoding unambiguous.
 fn hash_fields(hasher: &mut blake3::Hasher, kind: u8, fields: &[&[u8]]) {
     hasher.update(&[kind]);
     for field in fields {
@@ -188,7 +186,7 @@ impl Answers {
         self.generations.iter().rev().find_map(|generation| table(generation).get(id, hash))
     }
 
-    /// Stores the answer to a request that [`Answers::find`] did not know.
+    /// Caches the result of a request for which [`Answers::find`] returned a miss.
     pub fn keep(&mut self, now: Stamp, caller: Caller, id: RequestId, content: Content, answer: &Answer) {
         if self.generations.back().is_none_or(|last| now.0 - last.begun.0 >= GENERATION_MS) {
             self.generations.back_mut().into_iter().for_each(Generation::close);
@@ -203,7 +201,7 @@ impl Answers {
         }
     }
 
-    /// Forgets the generations whose youngest answer is older than `kept_ms` milliseconds.
+    /// Drops the generations whose newest result is older than `kept_ms` milliseconds.
     pub fn forget(&mut self, now: Stamp, kept_ms: u64) {
         let kept_for = clock::at_least(kept_ms);
         while self.generations.front().is_some_and(|oldest| oldest.last.0 + kept_for < now.0) {
@@ -246,7 +244,7 @@ impl StoredAnswer {
             Ok(Done::Kv(results)) if results.len() == 1 => Outcome::One(results[0]),
             Ok(Done::Kv(results)) => Outcome::Several(Arc::new(results.clone())),
             Ok(Done::Image(done)) => Outcome::Image(Box::new(*done)),
-            // The answers to commands on users and letters are never stored.
+            // Results of user and inbox commands are never cached.
             Ok(Done::User | Done::Letter(_)) => Outcome::Several(Arc::default()),
             Err(refused) => Outcome::Refused(Box::new(*refused)),
         };

@@ -1,4 +1,5 @@
-//! A table of answers by id. It keeps the latest answers in a map, and all others in compact runs, which take a fifth of the memory.
+//! A map from ID to cached result. The newest results are in a memtable; the rest are in compact runs that use a fifth
+//! of the memory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,22 +12,22 @@ use super::bloom_filter::{Filter, Hash};
 use super::compact_run::Run;
 use super::{Id, StoredAnswer};
 
-/// How many answers a run has. Replicas may use different numbers, because neither snapshots nor comparisons depend on the division into
-/// runs.
+/// Number of results per run. It may differ between replicas, because neither snapshots nor equality depend on run
+/// boundaries.
 const RUN_LENGTH: usize = if cfg!(test) { 4 } else { 1 << 11 };
 
-/// Answers by id. Each id is there once.
+/// Cached results by unique ID.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AnswerTable {
-    /// Each group has more runs than the next one. So there are few groups, however many answers there are.
+    /// Each group has more runs than the next, which keeps the number of groups small.
     groups: Vec<Arc<Group>>,
-    /// The answers that are in no run yet. The map is a B-tree, which takes five times the memory of runs: clients that number their
-    /// requests always insert behind their last id, which leaves the nodes of the tree half empty.
+    /// Results not yet flushed to a run. This B-tree uses five times the memory of a run, because sequential request
+    /// IDs leave its nodes half empty.
     latest: OrdMap<Id, StoredAnswer>,
     size_bytes: u64,
 }
 
-/// Runs that share one filter. For nearly every new id, a single lookup in the filter shows that it is in none of them.
+/// Runs that share a Bloom filter. A single filter lookup rules out almost every new ID.
 #[derive(Debug)]
 struct Group {
     runs: Vec<Arc<Run>>,
@@ -53,7 +54,7 @@ impl AnswerTable {
         self.latest.get(id).cloned().or_else(|| self.groups.iter().find_map(|group| group.get(id, hash)))
     }
 
-    /// Adds the answer to a request whose id is not in the table.
+    /// Inserts a result. `id` must not already be in the table.
     pub fn insert(&mut self, id: Id, answer: StoredAnswer) {
         debug_assert!(self.get(&id, Hash::of(&id)).is_none(), "an id has two answers");
         self.size_bytes += answer.size_bytes();
@@ -64,13 +65,13 @@ impl AnswerTable {
         }
     }
 
-    /// Merges all answers into one group. Called when no more answers will be added.
+    /// Merges all results into one group. Called after the last insert.
     pub fn close(&mut self) {
         self.end_run();
         self.merge_groups(|_, _| true);
     }
 
-    /// Moves the latest answers into a run.
+    /// Flushes the memtable into a new run.
     fn end_run(&mut self) {
         if !self.latest.is_empty() {
             let answers: Vec<(Id, StoredAnswer)> = std::mem::take(&mut self.latest).into_iter().collect();
@@ -78,8 +79,8 @@ impl AnswerTable {
         }
     }
 
-    /// Merges the last group with the groups before it, one after the other, while `may_merge` returns true. Its arguments are the number
-    /// of runs that are merged so far, and the number of runs in the group before them.
+    /// Merges the last group with its predecessors while `may_merge` returns `true`. The predicate receives the number
+    /// of runs merged so far and the number of runs in the preceding group.
     fn merge_groups(&mut self, may_merge: impl Fn(usize, usize) -> bool) {
         let Some(last) = self.groups.pop() else { return };
         let mut runs = last.runs.clone();
@@ -97,7 +98,7 @@ impl AnswerTable {
         self.runs().map(|run| run.ids().len()).sum::<usize>() + self.latest.len()
     }
 
-    /// About how many bytes the answers take. Every replica gets the same number.
+    /// Approximate size of the results in bytes. Identical on every replica.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
@@ -107,7 +108,7 @@ impl AnswerTable {
         (self.groups.len(), self.runs().count())
     }
 
-    /// All answers in the order of their ids. An answer in a run is decoded only when the iterator reaches it.
+    /// Iterates over all results in ID order. Results in runs are decoded lazily.
     fn in_order(&self) -> impl ExactSizeIterator<Item = (&Id, StoredAnswer)> {
         let in_runs =
             self.runs().flat_map(|run| (0..run.ids().len()).map(move |index| AnswerLocation::InRun { run, index }));
@@ -118,7 +119,7 @@ impl AnswerTable {
     }
 }
 
-/// Where an answer is stored.
+/// Where a result is stored.
 enum AnswerLocation<'a> {
     InRun { run: &'a Run, index: usize },
     Latest { id: &'a Id, answer: &'a StoredAnswer },
@@ -148,7 +149,7 @@ impl PartialEq for AnswerTable {
 
 impl Eq for AnswerTable {}
 
-/// Written as one map in the order of the ids, however the answers are divided into runs.
+/// Serialized as a single map in ID order, independent of run boundaries.
 impl Serialize for AnswerTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.in_order())

@@ -1,4 +1,5 @@
-//! Each answer is found for as long as it must be stored, in a run or not, and every replica stores the same answers.
+//! Tests that results stay retrievable for their TTL, from the memtable or a run, and that all replicas cache the same
+//! results.
 
 use std::collections::HashMap;
 
@@ -7,14 +8,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What happens to the answers of a ledger.
+/// An operation on the deduplication table.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// Milliseconds pass.
+    /// Advances time by this many milliseconds.
     Pass(u64),
-    /// A caller sends a request with this id and this content.
+    /// A request: caller, request ID and fingerprint.
     Ask(u8, u8, Content),
-    /// The replica is replaced by its own snapshot.
+    /// Restores the replica from its own snapshot.
     Restore,
 }
 
@@ -35,7 +36,7 @@ fn caller(number: u8) -> Caller {
     }
 }
 
-/// An answer that differs from that of every other commit.
+/// Returns a result that is unique to `commit`.
 fn answer(commit: u64) -> Answer {
     let results = (0..commit % 3).map(|number| KvResult::Sum(number as i64)).collect();
     Answer { commit, revision: commit, outcome: Ok(Done::Kv(results)) }
@@ -47,7 +48,7 @@ proptest! {
     #[test]
     fn answers_are_found_for_their_time_and_replicas_stay_equal(events in events()) {
         let mut answers = Answers::default();
-        // A replica that never gets a snapshot.
+        // A replica that is never restored from a snapshot.
         let mut other = Answers::default();
         let mut known: HashMap<(u8, u8), (u64, Content, u64)> = HashMap::new();
         let mut now = 0;
@@ -88,7 +89,7 @@ proptest! {
     }
 }
 
-/// The ids of a run are found by binary search, so a damaged snapshot with unsorted ids must be refused.
+/// Runs are binary-searched, so a corrupt snapshot with unsorted IDs must be rejected.
 #[test]
 fn answers_out_of_order_are_refused() {
     let mut answers = Answers::default();
@@ -101,8 +102,8 @@ fn answers_out_of_order_are_refused() {
     assert!(codec::decode::<Answers>(&bytes).is_err());
 }
 
-/// However the answers are divided into runs, a snapshot has them as one map of ids: the form that snapshots have always had. A clone keeps
-/// the answers that it was made with.
+/// A snapshot stores the results as a single map (the released format), independent of run boundaries. A clone is
+/// unaffected by later inserts.
 #[test]
 fn runs_are_written_as_one_map() {
     let (mut table, mut map) = (AnswerTable::default(), std::collections::BTreeMap::new());
@@ -120,8 +121,8 @@ fn runs_are_written_as_one_map() {
     assert!(map.iter().all(|(id, kept)| table.get(id, Hash::of(id)).as_ref() == Some(kept)));
 }
 
-/// A new request costs a lookup in the filter of each group, so there must be few groups. Their number is the number of ones in the binary
-/// form of the number of runs. After `close` there is a single group.
+/// A new request costs one filter lookup per group, so there must be few groups. The group count equals the popcount of
+/// the run count, and is one after `close`.
 #[test]
 fn runs_are_merged_into_few_groups() {
     let mut table = AnswerTable::default();

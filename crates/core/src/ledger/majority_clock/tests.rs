@@ -16,7 +16,7 @@ fn voters(nodes: u16) -> BTreeSet<MemberId> {
     (1..=nodes).map(member).collect()
 }
 
-/// What a clock shows when the true time is `now`, if it is ahead by `ahead`.
+/// Returns the reading, at true time `now`, of a clock that is offset by `ahead`.
 fn shows(now: u64, ahead: i64) -> Date {
     Date((START + now).saturating_add_signed(ahead))
 }
@@ -25,7 +25,7 @@ fn at(milliseconds: u64) -> Moment {
     Moment::from_millis(milliseconds)
 }
 
-/// Hears clocks that are ahead by `ahead`, from node 1 on, and returns the date.
+/// Records readings with the offsets in `ahead`, starting at node 1, and returns the cluster time.
 fn date(clock: &mut MajorityClock, now: u64, of: u16, ahead: &[i64], ledger: Date) -> Option<Date> {
     for (node, ahead) in (1..).zip(ahead) {
         clock.hear(member(node), shows(now, *ahead), at(now));
@@ -50,7 +50,7 @@ fn one_wrong_clock_does_not_move_the_date() {
     }
 }
 
-/// A node is down, or there are only two: one of the two remaining clocks is wrong.
+/// Only two clocks are available, because a node is down or the cluster has two nodes, and one of them is skewed.
 #[test]
 fn of_two_clocks_the_wrong_one_does_not_count() {
     for nodes in [2, 3] {
@@ -76,7 +76,7 @@ fn the_date_of_a_single_node_is_its_own_clock() {
     }
 }
 
-/// A leader that has just started must not take its own clock for the date.
+/// A freshly started leader must not use its own clock as the cluster time.
 #[test]
 fn there_is_no_date_until_a_majority_is_heard() {
     let mut clock = MajorityClock::default();
@@ -110,8 +110,8 @@ fn a_learners_clock_does_not_count_but_is_reported_if_wrong() {
     assert_eq!((wrong(0), wrong(1_000)), (vec![], vec![4, 5, 6, 7]));
 }
 
-/// This happens if all nodes run on one machine whose clock is set back, or if the ledger is from a version that believed the leader's
-/// clock alone.
+/// This happens if all nodes share a machine whose clock is set back, or if the ledger was written by a version that
+/// trusted only the leader's clock.
 #[test]
 fn a_date_far_ahead_of_a_majority_goes_back() {
     let mut clock = MajorityClock::default();
@@ -121,7 +121,7 @@ fn a_date_far_ahead_of_a_majority_goes_back() {
     assert_eq!(date(&mut clock, 5_040, 3, &[0, 0, DAY], shows(0, DAY)), Some(shows(5_040, 0)));
 }
 
-/// The date goes back only if it is far ahead of the clocks.
+/// Cluster time moves back only if it is far ahead of the clocks.
 #[test]
 fn the_date_waits_for_clocks_that_are_a_little_behind() {
     let mut clock = MajorityClock::default();
@@ -155,18 +155,18 @@ fn a_wrong_clock_is_reported_until_it_is_right_again() {
     assert_eq!(reported(9_000, i64::MAX).len(), 1);
 }
 
-/// What may happen in a cluster where a minority of the clocks is wrong.
+/// An event in a cluster with a minority of faulty clocks.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Time passes.
+    /// Advances time by this many milliseconds.
     Passes(u64),
-    /// A node gets a heartbeat of another one that was `late` milliseconds on its way.
+    /// A node receives a heartbeat that was delayed by `late` milliseconds.
     Hears { node: usize, of: usize, late: u64 },
-    /// A wrong clock is set.
+    /// A faulty clock is set to a new offset.
     Set { wrong: usize, ahead: i64 },
-    /// A node restarts. It knows only the ledger then.
+    /// A node restarts, losing everything except the ledger.
     Restarts(usize),
-    /// A node leads and writes an entry. With `hears_all`, it has just got a heartbeat from every node.
+    /// A node appends an entry as leader. With `hears_all`, it has just received a heartbeat from every node.
     Writes { node: usize, hears_all: bool },
 }
 
@@ -186,9 +186,9 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Right clocks differ by half a second at most, so no date is further ahead of the true time, and no right expires earlier than that.
-    /// The date of a leader that hears every node is not behind the true time either, or valid signatures would be refused. Dates never go
-    /// back, whoever leads.
+    /// Correct clocks are within half a second of true time, so cluster time is never further ahead than that and no
+    /// right expires earlier. For a leader with readings from all nodes, cluster time must not lag either, or valid
+    /// signatures would be rejected. It never decreases, even across leaders.
     #[test]
     fn a_minority_of_wrong_clocks_lets_no_right_expire_early(
         nodes in 1..=7_usize,

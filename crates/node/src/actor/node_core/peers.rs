@@ -1,6 +1,6 @@
-//! The other nodes of the cluster, with the last heartbeat of each.
+//! The peer table, with the latest heartbeat from each peer.
 //!
-//! A node that is being replaced has two incarnations at once. Both send heartbeats, but the node id stands for only one of them
+//! During a replacement, a node has two incarnations. Both send heartbeats, but the node ID refers to only one of them
 //! (`Membership::member_named`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,16 +13,16 @@ use image_cloud_base::protocol::status::{NodeState, PeerStatus};
 use image_cloud_base::time::Moment;
 use image_cloud_core::membership::Membership;
 
-/// A heartbeat older than this says nothing about the present.
+/// A heartbeat older than this is stale.
 const FRESH: Duration = Duration::from_millis(500);
 
-/// The other nodes as this one knows them.
+/// This node's view of its peers.
 pub struct Peers {
     me: NodeId,
-    /// The configured nodes and their HTTP addresses. They count as the cluster until there is a membership.
+    /// The configured nodes and their HTTP addresses. Used until a membership exists.
     configured: BTreeMap<NodeId, Address>,
     membership: Membership,
-    /// The last heartbeat of each member, and when it arrived.
+    /// The latest heartbeat from each member, with its arrival time.
     heard: BTreeMap<MemberId, (Heartbeat, Moment)>,
 }
 
@@ -31,7 +31,7 @@ impl Peers {
         Peers { me, configured, membership: Membership::default(), heard: BTreeMap::new() }
     }
 
-    /// This node.
+    /// The local node's ID.
     pub fn me(&self) -> NodeId {
         self.me
     }
@@ -40,7 +40,7 @@ impl Peers {
         &self.membership
     }
 
-    /// Adopts a changed membership, and drops the heartbeats of incarnations that are not in it.
+    /// Applies a new membership and discards the heartbeats of incarnations that are not in it.
     pub fn follow(&mut self, membership: Membership) {
         if !membership.is_empty() {
             self.heard.retain(|member, _| membership.places.contains_key(member));
@@ -52,12 +52,11 @@ impl Peers {
         self.heard.insert(heartbeat.member, (heartbeat, at));
     }
 
-    /// Whether the node id of `member` stands for this incarnation of the node.
+    /// Whether `member` is the incarnation that its node ID currently refers to.
     pub fn is_current_incarnation(&self, member: MemberId) -> bool {
         self.membership.is_empty() || self.membership.member_named(member.node) == Some(member)
     }
 
-    /// The heartbeats that are fresh.
     fn present(&self, now: Moment) -> impl Iterator<Item = &Heartbeat> {
         self.heard.values().filter(move |(_, at)| now.since(*at) < FRESH).map(|(heartbeat, _)| heartbeat)
     }
@@ -66,18 +65,18 @@ impl Peers {
         self.present(now).next().is_some()
     }
 
-    /// The nodes that take jobs.
+    /// Returns the peers that accept jobs.
     pub fn active(&self, now: Moment) -> BTreeSet<NodeId> {
         let active = self.present(now).filter(|heartbeat| heartbeat.state == NodeState::Active);
         active.map(|heartbeat| heartbeat.member.node).collect()
     }
 
-    /// How long ago each member was heard.
+    /// Returns the time since each member's last heartbeat.
     pub fn silences(&self, now: Moment) -> BTreeMap<MemberId, Duration> {
         self.heard.iter().map(|(member, (_, at))| (*member, now.since(*at))).collect()
     }
 
-    /// The status of each other node. `problem` describes what is wrong with the link to it.
+    /// Returns the status of each peer. `problem` describes any fault in the connection to a peer.
     pub fn statuses(&self, now: Moment, problem: impl Fn(NodeId) -> Option<String>) -> Vec<PeerStatus> {
         let others = self.addresses().into_iter().filter(|(node, _)| *node != self.me);
         let status = |(node, address): (NodeId, Address)| {
@@ -94,7 +93,7 @@ impl Peers {
         others.map(status).collect()
     }
 
-    /// The HTTP address of each node.
+    /// Returns the HTTP address of each node.
     fn addresses(&self) -> BTreeMap<NodeId, Address> {
         if self.membership.is_empty() {
             return self.configured.clone();
@@ -103,7 +102,7 @@ impl Peers {
         self.membership.nodes().into_iter().filter_map(known).collect()
     }
 
-    /// The last heartbeat of the incarnation that a node id stands for.
+    /// Returns the latest heartbeat from the current incarnation of `node`.
     fn last_heartbeat(&self, node: NodeId) -> Option<&(Heartbeat, Moment)> {
         let named = self.membership.member_named(node);
         let is_named = |member: &MemberId| named.map_or(member.node == node, |named| named == *member);

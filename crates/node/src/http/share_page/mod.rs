@@ -1,7 +1,7 @@
-//! The page that a link opens, on a port of its own with nothing else on it.
+//! The share link page, served on a dedicated port.
 //!
-//! The port takes plain HTTP on loopback, from whatever does TLS on this machine. So the world reaches links, and nothing else of the node. Nobody
-//! logs the paths here: a mail program may have written the secret of a link into one.
+//! The port accepts plain HTTP on loopback from a local TLS proxy, so share links can be public without exposing the
+//! rest of the node. Paths are never logged, because an email client may have moved a link's secret into the path.
 
 use std::io;
 use std::net::TcpListener;
@@ -28,21 +28,17 @@ const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("script.js");
 
-/// The scheme with which a page shows the token of its link.
+/// The `Authorization` scheme for share link tokens.
 const SCHEME: &str = "Image-Cloud-Link ";
 
-/// The page loads its own files and shows what it has decrypted. Nothing else, and nobody frames it.
+/// Allows only the page's own resources and the images that it decrypts, and forbids framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src blob: data:; base-uri 'none'; \
     form-action 'none'; frame-ancestors 'none'";
 
-/// The most connections, and their age.
 const CONNECTIONS: u32 = 1024;
 const CONNECTION_TIME: Duration = Duration::from_secs(600);
 
-/// Serves links on a bound listener until the returned server is stopped. Call it inside an actor system.
-///
-/// # Errors
-/// The system refused the listener.
+/// Serves share links on `listener` until the returned server is stopped. Must be called inside an actor system.
 pub fn serve_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::Server> {
     let shared = web::Data::from(node);
     let app = move || {
@@ -60,7 +56,7 @@ pub fn serve_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server:
             .route("/view", web::post().to(view))
             .route("/style.css", web::get().to(async || text("text/css; charset=utf-8", STYLE)))
             .route("/script.js", web::get().to(async || text("text/javascript; charset=utf-8", SCRIPT)))
-            // All other paths have the page: a link whose `#` was written as %23 has its secret there.
+            // Serve the page on all other paths: if a link's `#` was encoded as %23, its secret is in the path.
             .default_service(web::get().to(async || text("text/html; charset=utf-8", PAGE)))
     };
     let bounds = server::Bounds { threads: 1, connections: CONNECTIONS, connection_time: CONNECTION_TIME };
@@ -71,7 +67,7 @@ fn text(form: &'static str, text: &'static str) -> HttpResponse {
     HttpResponse::Ok().content_type(form).body(text)
 }
 
-/// The id of the link whose token the page shows. A node that simulates a failure does not answer until that is over.
+/// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
 async fn link(node: &Node, request: &HttpRequest) -> Result<UserId, Refusal> {
     if let Some(over) = node.shared.until_failure_ends() {
         over.await;

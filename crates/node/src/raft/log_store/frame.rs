@@ -1,18 +1,19 @@
-//! The byte format of a segment, which is one file of the log: a head, then frames, then zeros. **Pure**.
+//! Pure encoding and decoding of log segment files. A segment consists of a header, a sequence of frames, and zero
+//! padding.
 //!
 //! ```text
-//! head    512 bytes: magic, BLAKE3-256 of what follows, key, ordinal, checkpoint, zeros
-//! frame   length (u32), CRC-32 of the body (u32), tag (8 bytes), body: one sync of the disk
-//! record  kind (u8), length (u32), CRC-32 (u32), content; a body is records
+//! header  512 bytes: magic, BLAKE3-256 of the rest, key, segment number, checkpoint, zeros
+//! frame   length (u32), CRC-32 of the body (u32), tag (8 bytes), body; one frame per fsync
+//! record  kind (u8), length (u32), CRC-32 (u32), content; a body is a sequence of records
 //! ```
 //!
-//! All numbers are big endian. A file has its full length from the start, so that a sync need not write a new length. The frames end where
-//! no frame begins.
+//! All integers are big-endian. Files are created at full length so that an fsync does not have to update the file
+//! size. The sequence ends at the first offset without a valid frame.
 //!
-//! A frame counts as a whole or not at all, and the next one is written only when it is synced. So a frame that is not whole has two
-//! possible causes. With nothing behind it, a crash tore it, and nobody was told that it was kept. With a later frame behind it, the file
-//! is damaged. The tag is a keyed hash of the frame's length, checksum and place, under a key that no client knows: no value that a client
-//! writes can look like a frame.
+//! Frames are atomic, and each is synced before the next is written. An invalid frame at the end of the log is
+//! therefore a torn write that was never acknowledged, while an invalid frame followed by another frame indicates
+//! corruption. The tag is a keyed hash of the frame's length, checksum and offset. Clients do not know the key, so they
+//! cannot forge a frame inside a stored value.
 
 use std::io;
 use std::ops::Range;
@@ -22,52 +23,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::types::{Entry, LogId, Payload, Vote};
 
-/// Length of a segment's head, in bytes. It is one sector: most disks write it whole or not at all, also in a crash.
+/// Size of a segment header. It fills one sector, which most disks write atomically even during a crash.
 pub const HEAD_BYTES: usize = 512;
 
-/// Length of a frame's own head, in bytes.
+/// Size of a frame header.
 pub const FRAME_BYTES: usize = 16;
 
-/// The first bytes of a segment; the last of them is the version of the format.
+/// Magic bytes at the start of a segment. The last byte is the format version.
 const MAGIC: [u8; 8] = *b"ICLOG\0\0\x01";
 const HASH_BYTES: usize = 32;
 const KEY_BYTES: usize = 32;
 const RECORD_BYTES: usize = 9;
 
-/// The state of the log, apart from its entries, when a segment begins. With it, earlier segments can be deleted.
+/// Log metadata as of the start of a segment. Storing it in the header allows earlier segments to be deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The last vote.
     pub vote: Option<Vote>,
-    /// How far the log is known to be committed.
+    /// The last entry known to be committed.
     pub committed: Option<LogId>,
-    /// The last entry that was purged, because a snapshot has it.
+    /// The last entry that was compacted into a snapshot.
     pub purged: Option<LogId>,
 }
 
-/// The secret key of one segment, which makes its frames and recognises them.
+/// Per-segment secret key that authenticates frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameKey([u8; KEY_BYTES]);
 
-/// One change of the log, as its users ask for it.
+/// A mutation of the log.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// The latest vote that this node knows, its own or a leader's.
+    /// Saves the latest vote, which is either this node's or a leader's.
     Vote(Vote),
     /// Appends an entry.
     Entry(Entry),
-    /// The log is committed up to this entry.
+    /// Marks the log as committed up to this entry.
     Committed(LogId),
-    /// Removes the entries behind this one; all entries if `None`.
+    /// Removes all entries after this one, or every entry if `None`.
     TruncateAfter(Option<LogId>),
-    /// Removes the entries up to this one, because a snapshot has them.
+    /// Removes all entries up to and including this one, which a snapshot covers.
     Purge(LogId),
 }
 
-/// A [`Step`] as it is read back from disk. The payload of an entry stays there.
+/// A [`Step`] decoded from disk. Entry payloads are not loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The id of an entry, and the bytes of its record within the frame.
+    /// The entry's ID and the byte range of its record within the frame.
     Entry(LogId, Range<usize>),
     Vote(Vote),
     Committed(LogId),
@@ -76,15 +77,15 @@ pub enum Record {
 }
 
 impl FrameKey {
-    /// `key` must be random, so that nobody can guess it.
+    /// `key` must be cryptographically random.
     pub fn new(key: [u8; KEY_BYTES]) -> FrameKey {
         FrameKey(key)
     }
 
-    /// Encodes the head of a segment.
+    /// Encodes a segment header.
     ///
     /// # Errors
-    /// `InvalidData` if the checkpoint does not fit.
+    /// Returns `InvalidData` if the checkpoint does not fit.
     pub fn head(&self, ordinal: u64, checkpoint: &Checkpoint) -> io::Result<Vec<u8>> {
         let mut head = [&MAGIC[..], &[0; HASH_BYTES], &self.0, &ordinal.to_be_bytes()].concat();
         let checkpoint = codec::encode(checkpoint).map_err(invalid)?;
@@ -99,7 +100,7 @@ impl FrameKey {
         Ok(head)
     }
 
-    /// Reads the head of a segment: its key, ordinal and checkpoint. Returns `None` if the head is damaged.
+    /// Decodes a segment header into its key, segment number and checkpoint. Returns `None` if the header is corrupt.
     pub fn read_head(segment: &[u8]) -> Option<(FrameKey, u64, Checkpoint)> {
         let head = segment.get(..HEAD_BYTES)?.strip_prefix(&MAGIC)?;
         let (hash, hashed) = head.split_at(HASH_BYTES);
@@ -112,7 +113,8 @@ impl FrameKey {
         Some((FrameKey(*key), u64::from_be_bytes(*ordinal), codec::decode(checkpoint).ok()?))
     }
 
-    /// Fills in the head of a frame, for which its first [`FRAME_BYTES`] are reserved. The frame stands at `offset` in its segment.
+    /// Writes the frame header into the first [`FRAME_BYTES`] of `frame`. `offset` is the frame's position in its
+    /// segment.
     pub fn close(&self, frame: &mut [u8], offset: usize) {
         let Some((head, body)) = frame.split_first_chunk_mut::<FRAME_BYTES>() else { return };
         *head = self.frame_head(body.len() as u32, crc32fast::hash(body), offset);
@@ -128,31 +130,31 @@ impl FrameKey {
         head
     }
 
-    /// Returns the body of the frame at `offset`, if a whole frame stands there.
+    /// Returns the body of the frame at `offset`, or `None` if there is no intact frame there.
     pub fn frame<'a>(&self, segment: &'a [u8], offset: usize) -> Option<&'a [u8]> {
         let (length, checksum) = self.begins(segment, offset)?;
         let body = segment[offset + FRAME_BYTES..].get(..length as usize)?;
         (crc32fast::hash(body) == checksum).then_some(body)
     }
 
-    /// Returns length and checksum of the frame that begins at `offset`, even if its body is not whole.
+    /// Returns the length and checksum from a valid frame header at `offset`. Does not verify the body.
     fn begins(&self, segment: &[u8], offset: usize) -> Option<(u32, u32)> {
         let head = segment.get(offset..)?.first_chunk::<FRAME_BYTES>()?;
         let (length, rest) = number(head)?;
         let (checksum, _) = number(rest)?;
-        // Check the length first: it rules out most offsets without a hash.
+        // Check the length first, which rules out most offsets without hashing.
         let fits = length > 0 && length as usize <= segment.len() - offset - FRAME_BYTES;
         (fits && self.frame_head(length, checksum, offset) == *head).then_some((length, checksum))
     }
 
-    /// Returns the first offset, from `from` on, at which a frame begins. Used to find out whether anything follows a frame that is not
-    /// whole.
+    /// Returns the offset of the first valid frame header at or after `from`. Used to distinguish a torn write from
+    /// corruption.
     pub fn frame_behind(&self, segment: &[u8], from: usize) -> Option<usize> {
         (from..segment.len()).find(|offset| self.begins(segment, *offset).is_some())
     }
 }
 
-/// Returns a frame without records, with room for its head.
+/// Returns an empty frame with space reserved for the header.
 pub fn empty_frame() -> Vec<u8> {
     vec![0; FRAME_BYTES]
 }
@@ -163,10 +165,10 @@ const COMMITTED: u8 = 3;
 const TRUNCATE: u8 = 4;
 const PURGE: u8 = 5;
 
-/// Appends the record of a step to a frame, and returns the bytes that it takes within the frame.
+/// Appends the record for `step` to `frame` and returns its byte range within the frame.
 ///
 /// # Errors
-/// `InvalidData` if the record is larger than a frame of the node protocol may be. The records before it stay as they are.
+/// Returns `InvalidData` if the record exceeds the node protocol's frame size limit. Earlier records are left intact.
 pub fn put(frame: &mut Vec<u8>, step: &Step) -> io::Result<Range<usize>> {
     let begin = frame.len();
     frame.extend([0; RECORD_BYTES]);
@@ -188,7 +190,7 @@ fn put_content(frame: &mut Vec<u8>, step: &Step) -> Result<u8, CodecError> {
         Step::TruncateAfter(last) => codec::encode_into(last, frame).map(|()| TRUNCATE),
         Step::Purge(upto) => codec::encode_into(upto, frame).map(|()| PURGE),
         Step::Entry(Entry { log_id, payload }) => {
-            // The id has its length in front, so that it can be read without the payload.
+            // The ID is length-prefixed so that it can be decoded without the payload.
             let at = frame.len();
             frame.push(0);
             codec::encode_into(log_id, frame)?;
@@ -198,10 +200,11 @@ fn put_content(frame: &mut Vec<u8>, step: &Step) -> Result<u8, CodecError> {
     }
 }
 
-/// Reads the records in the body of a frame, in order.
+/// Decodes the records in a frame body, in order.
 ///
 /// # Errors
-/// `InvalidData` if a record does not have this format. The body's checksum is right by then, so its writer was at fault.
+/// Returns `InvalidData` if a record is malformed. The body's checksum has already been verified, so this indicates a
+/// bug in the writer.
 pub fn records(body: &[u8]) -> io::Result<Vec<Record>> {
     let mut records = Vec::new();
     let mut begin = 0;
@@ -213,7 +216,7 @@ pub fn records(body: &[u8]) -> io::Result<Vec<Record>> {
             COMMITTED => Record::Committed(codec::decode(content).map_err(invalid)?),
             TRUNCATE => Record::TruncateAfter(codec::decode(content).map_err(invalid)?),
             PURGE => Record::Purge(codec::decode(content).map_err(invalid)?),
-            // The body begins behind the frame's head.
+            // Ranges are relative to the frame, so add the header size.
             ENTRY => Record::Entry(entry(content)?.0, begin + FRAME_BYTES..end + FRAME_BYTES),
             other => return Err(invalid(format!("a record of kind {other}"))),
         });
@@ -222,10 +225,10 @@ pub fn records(body: &[u8]) -> io::Result<Vec<Record>> {
     Ok(records)
 }
 
-/// Reads the payload from the record of the entry `id`.
+/// Decodes the payload from the record of entry `id`.
 ///
 /// # Errors
-/// `InvalidData` if the record is damaged, or is not that entry's.
+/// Returns `InvalidData` if the record is corrupt or does not belong to that entry.
 pub fn read_entry(bytes: &[u8], id: &LogId) -> io::Result<Payload> {
     match record(bytes)? {
         (ENTRY, content) => match entry(content)? {
@@ -247,7 +250,7 @@ fn record(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
     parts().ok_or_else(|| invalid("a record is damaged"))
 }
 
-/// Splits the content of an entry's record into the id and the encoded payload.
+/// Splits the content of an entry record into the ID and the encoded payload.
 fn entry(content: &[u8]) -> io::Result<(LogId, &[u8])> {
     let split = content.split_first().and_then(|(length, rest)| rest.split_at_checked(usize::from(*length)));
     let (id, payload) = split.ok_or_else(|| invalid("an entry without an id"))?;

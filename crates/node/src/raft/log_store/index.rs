@@ -1,5 +1,5 @@
-//! The contents of the log, and where each entry stands: **pure**. The latest entries are in memory, for the followers and the state
-//! machine. Of the older ones only the place on disk is kept.
+//! Pure in-memory index of the log. Recent payloads are cached for replication and the state machine. For older
+//! entries, only the location on disk is retained.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,18 +11,18 @@ use openraft::EntryPayload;
 use super::frame::{Checkpoint, Record, invalid};
 use crate::raft::types::{Command, Entry, LogId, Payload};
 
-/// How many bytes of the latest entries are kept in memory.
+/// Capacity of the cache of recent entries.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// The estimated memory of an entry, and of each operation in it, in addition to its keys and values.
+/// Estimated memory overhead per entry and per operation, excluding keys and values.
 const OVERHEAD_BYTES: usize = 256;
 
-/// The vote, the entries and the positions of a log.
+/// The log's vote, commit and purge positions, and entry locations.
 #[derive(Debug, Default)]
 pub struct Contents {
     pub checkpoint: Checkpoint,
     entries: VecDeque<IndexedEntry>,
-    /// How many entries, from the first on, are on disk only.
+    /// Number of leading entries whose payloads are not cached.
     on_disk_only: usize,
     cached_bytes: usize,
 }
@@ -31,42 +31,42 @@ pub struct Contents {
 struct IndexedEntry {
     id: LogId,
     location: Location,
-    /// The payload and its size in memory; `None` if it is on disk only. Boxed, because most entries are on disk only.
+    /// The cached payload and its size in memory. Boxed because most entries are not cached.
     payload: Option<Box<(Payload, usize)>>,
 }
 
-/// The place of an entry's record.
+/// Location of an entry's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Location {
-    /// In a frame that is not on disk yet: the frame's number, and the bytes within it.
+    /// In a frame that has not been written yet: frame number and byte range.
     Frame(u64, Range<usize>),
-    /// In a segment: its ordinal, and the bytes within it.
+    /// In a segment file: segment number and byte range.
     Segment(u64, Range<usize>),
 }
 
-/// Where the payload of an entry was found.
+/// A cached payload, or the location to read it from.
 #[derive(Debug)]
 pub enum Found {
     InMemory(Payload),
-    /// In the segment with this ordinal, at these bytes.
+    /// Segment number and byte range.
     OnDisk(u64, Range<usize>),
 }
 
 impl Contents {
-    /// Starts from the checkpoint at the beginning of a segment, without entries.
+    /// Creates an empty index from the checkpoint in a segment header.
     pub fn begin(checkpoint: Checkpoint) -> Contents {
         Contents { checkpoint, ..Contents::default() }
     }
 
-    /// The last entry, or the last purged one if there are no entries.
+    /// Returns the ID of the last entry, or of the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.entries.back().map(|kept| kept.id).or(self.checkpoint.purged)
     }
 
-    /// Repeats the step of one record, read at the start from the frame at `offset` in a segment.
+    /// Replays a record during recovery. `offset` is the position of the record's frame in the segment.
     ///
     /// # Errors
-    /// `InvalidData` if an entry does not follow the one before it.
+    /// Returns `InvalidData` if entry indexes are not contiguous.
     pub fn replay(&mut self, record: Record, segment: u64, offset: usize) -> io::Result<()> {
         match record {
             Record::Vote(vote) => self.checkpoint.vote = Some(vote),
@@ -88,10 +88,10 @@ impl Contents {
         Ok(())
     }
 
-    /// Checks that the entries begin right behind the last purged one. A snapshot has those before.
+    /// Checks that the first entry directly follows the last purged entry. A snapshot covers everything earlier.
     ///
     /// # Errors
-    /// `InvalidData` if entries are missing in between.
+    /// Returns `InvalidData` if there is a gap.
     pub fn check_beginning(&self) -> io::Result<()> {
         let begins = self.checkpoint.purged.map_or(0, |purged| purged.index() + 1);
         match self.entries.front().filter(|first| first.id.index() != begins) {
@@ -102,7 +102,7 @@ impl Contents {
         }
     }
 
-    /// Appends an entry, and drops the oldest ones from memory if the latest take too much.
+    /// Appends an entry, evicting the oldest cached payloads if the cache is over capacity.
     pub fn append(&mut self, entry: Entry, frame: u64, range: Range<usize>) {
         let Entry { log_id: id, payload } = entry;
         let bytes = bytes_in_memory(&payload);
@@ -123,7 +123,7 @@ impl Contents {
         }
     }
 
-    /// Records that a frame is on disk now, at `offset` in a segment.
+    /// Updates the locations of a frame's entries after the frame is written at `offset` in a segment.
     pub fn frame_written(&mut self, frame: u64, segment: u64, offset: usize) {
         for kept in self.entries.iter_mut().rev() {
             match &kept.location {
@@ -136,7 +136,7 @@ impl Contents {
         }
     }
 
-    /// Removes the entries behind `last`.
+    /// Removes all entries after the given one, or every entry if `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         while self.entries.back().is_some_and(|kept| last.is_none_or(|last| kept.id.index() > last.index())) {
             let gone = self.entries.pop_back();
@@ -145,7 +145,7 @@ impl Contents {
         self.on_disk_only = self.on_disk_only.min(self.entries.len());
     }
 
-    /// Removes the entries up to `upto`, which a snapshot has.
+    /// Removes all entries up to and including `upto`, which a snapshot covers.
     pub fn purge(&mut self, upto: LogId) {
         while self.entries.front().is_some_and(|kept| kept.id.index() <= upto.index()) {
             let gone = self.entries.pop_front();
@@ -155,7 +155,8 @@ impl Contents {
         self.checkpoint.purged = self.checkpoint.purged.max(Some(upto));
     }
 
-    /// Returns the entries from index `from` to before `to`, as many as fit `bytes`, but at least one.
+    /// Returns the entries in `from..to` that fit in the byte limit. The first entry is returned regardless of its
+    /// size.
     pub fn entries(&self, from: u64, to: u64, mut bytes: usize) -> Vec<(LogId, Found)> {
         let first = self.entries.front().map_or(0, |kept| kept.id.index());
         let place = |index: u64| (index.saturating_sub(first).min(self.entries.len() as u64)) as usize;
@@ -186,7 +187,6 @@ impl IndexedEntry {
     }
 }
 
-/// Estimates what a payload takes in memory.
 fn bytes_in_memory(payload: &Payload) -> usize {
     let EntryPayload::Normal(Command::Ledger { writes, .. }) = payload else { return 4 * OVERHEAD_BYTES };
     let bytes = |write: &Write| write.operations().len().max(1) * OVERHEAD_BYTES + write.size_bytes();

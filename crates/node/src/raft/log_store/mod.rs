@@ -1,28 +1,29 @@
-//! The Raft log on disk. Votes and entries are synced before this node acknowledges them.
+//! Durable Raft log storage. Votes and entries are synced to disk before they are acknowledged.
 //!
 //! ```text
-//! LogStore ── what the library asks ──▶ State (contents: what the log holds; the next frame)
+//! LogStore ── openraft storage calls ──▶ shared state (log index, pending frame)
 //!                                         ▲ │ one frame at a time
 //!                                         │ ▼
-//!                                       writer, a thread ──▶ segments/ files ──▶ frame: their bytes
+//!                                       writer thread ──▶ segments (files) ──▶ frame (encoding)
 //! ```
 //!
-//! # What a crash may do to it
+//! # Durability and crash recovery
 //!
-//! - **A start** reads the segments (`raft/log_store/segments.rs`). If the last frame is not whole, a crash has torn it: it is cut off,
-//!   with a line in the node's log. If a frame that is not whole has a later one behind it, the file is damaged: the start fails, names the
-//!   place, and changes nothing. Each frame carries a hash under its segment's own key, so no client can write a value that looks like a
-//!   frame.
-//! - **Then it writes the last segment again and syncs it.** A killed process may have written it without a sync. And after a sync that
-//!   failed, the system may show pages that never reached the disk.
-//! - **Most syncs write no metadata of the file**: with metadata, a sync takes half as long again. A segment has its full length before
-//!   frames are written to it, and zeros are written ahead of the frames, so that the next frames find their disk blocks allocated.
-//! - **A snapshot replaces the log** after a number of entries, by size or by age (`raft/compaction.rs`). The limits are in `[log]` of the
-//!   configuration. But the log must first grow as large as the state. At most, the disk holds the log at which a snapshot is made, what is
-//!   written meanwhile, `keep_mib` and a file of 8 MiB that stay although a snapshot covers them, and two snapshots.
+//! - **Recovery** reads the segments at startup (`raft/log_store/segments.rs`). An incomplete last frame is a torn
+//!   write, which is truncated with a warning. An invalid frame followed by another frame is corruption: startup fails,
+//!   reports the offset and modifies nothing. Frames are authenticated with a per-segment key, so a client cannot forge
+//!   one inside a value.
+//! - **The last segment is then rewritten and synced.** A killed process may have written it without syncing, and after
+//!   a failed fsync the page cache may hold pages that never reached the disk.
+//! - **Most syncs write no file metadata**, which would make them 50% slower. Segments are created at full length, and
+//!   zeros are written ahead of the frames to preallocate disk blocks.
+//! - **Snapshots compact the log** based on entry count, size or age (`raft/compaction.rs`), but only once the log is
+//!   as large as the state. The thresholds are in the `[log]` configuration section. Peak disk usage is the log that
+//!   triggers a snapshot, the writes made in the meantime, the already compacted entries that are retained (`keep_mib`
+//!   plus one 8 MiB file), and two snapshots.
 //!
-//! Why not the crate raft-log? It writes a new file length with each sync, keeps its last file in memory, needs two more threads, and
-//! cannot tell damage from a torn write.
+//! The `raft-log` crate is not used because it updates the file size on every sync, keeps its last file in memory,
+//! needs two more threads, and cannot distinguish corruption from a torn write.
 
 mod frame;
 mod index;
@@ -55,17 +56,18 @@ use self::writer::{Shared, State, Waiter};
 use crate::raft::stall_timer::WaitClock;
 use crate::raft::types::{Entry, LogId, Payload, Tokio, Types, Vote};
 
-/// The length of a segment, which is one file of the log. A large last frame may exceed it. Purged segments are deleted whole.
+/// Size of a segment file. A large final frame may exceed it. Purging deletes only whole segments.
 pub const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The most bytes of entries that a follower is sent in one message: eight of the largest values. A single larger entry is sent alone.
+/// Maximum total size of the entries in one replication message: eight maximum-size values. A larger entry is sent on
+/// its own.
 const MESSAGE_BYTES: usize = codec::LIMIT_BYTES - (1 << 19);
 
-/// The log of one node. Clones share it.
+/// A node's Raft log. Clones share the same log.
 #[derive(Clone)]
 pub struct LogStore(Arc<OpenLog>);
 
-/// An open log. Dropping it, when its last user is gone, closes the log.
+/// An open log, which is closed when the last handle is dropped.
 struct OpenLog {
     shared: Arc<Shared>,
     begun: VoteMarker,
@@ -83,8 +85,8 @@ impl Drop for OpenLog {
     }
 }
 
-/// A marker file, outside the log's directory, that says that this log has held a vote. Without it, a log whose files are lost would look
-/// like a first start, and its node could vote a second time in one term.
+/// A marker file outside the log directory that records that the log has stored a vote. Without it, losing the log
+/// files would look like a first start, and the node could vote twice in one term.
 struct VoteMarker {
     path: PathBuf,
     marked: Mutex<bool>,
@@ -106,12 +108,14 @@ impl VoteMarker {
 }
 
 impl LogStore {
-    /// Opens the log in an existing `directory`, which no other process may have open. Its files are `segment_bytes` long, normally
-    /// [`SEGMENT_BYTES`]. A frame that a crash left half written at the very end is cut off: nobody was told that it was kept. `begun` is
-    /// the path, outside of `directory`, of the marker file of a log that has held a vote.
+    /// Opens the log in an existing `directory`, which no other process may have open. `segment_bytes` is normally
+    /// [`SEGMENT_BYTES`]. `marker_path` is the path of the vote marker file and must be outside `directory`.
+    ///
+    /// A torn frame at the end of the log was never acknowledged and is truncated.
     ///
     /// # Errors
-    /// I/O errors of the system; `InvalidData` if the log is damaged elsewhere, or holds no vote although the marker file exists.
+    /// Returns `InvalidData` if the log is corrupt elsewhere, or if it has no vote although the marker file exists.
+    /// Also returns any underlying I/O error.
     pub fn open(directory: &Path, begun: &Path, segment_bytes: usize) -> io::Result<LogStore> {
         let marked = begun.try_exists()?;
         let segments::Recovered { mut segments, contents } = segments::recover(directory, marked)?;
@@ -128,12 +132,12 @@ impl LogStore {
         Ok(LogStore(Arc::new(OpenLog { shared, begun, writer: Some(writer) })))
     }
 
-    /// The clock that tells how long the log's disk has been busy with the present sync.
+    /// Returns the timer that tracks how long the current fsync has been running.
     pub fn syncs(&self) -> Arc<WaitClock> {
         self.0.shared.clock.clone()
     }
 
-    /// Returns a handle that tells what the log takes on disk, and does not keep the log open.
+    /// Returns a weak handle for reading entries and disk usage.
     pub(crate) fn disk(&self) -> LogDisk {
         LogDisk(Arc::downgrade(&self.0))
     }
@@ -142,7 +146,7 @@ impl LogStore {
         read(&self.0.shared.state())
     }
 
-    /// Writes one step, and returns when it is on disk.
+    /// Applies one operation and waits until it is durable.
     async fn put_and_sync(&self, step: Step) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         {
@@ -154,11 +158,11 @@ impl LogStore {
     }
 }
 
-/// Reads the log, and tells what it takes on disk. Does not keep it open.
+/// A handle for reading entries and disk usage that does not keep the log open.
 pub(crate) struct LogDisk(Weak<OpenLog>);
 
 impl LogDisk {
-    /// The size of the log, or `None` when it is closed.
+    /// Returns the size of the log, or `None` if it is closed.
     pub fn bytes(&self) -> Option<LogBytes> {
         let open = self.0.upgrade()?;
         let state = open.shared.state();
@@ -166,10 +170,7 @@ impl LogDisk {
         Some(LogBytes { held, written: state.written })
     }
 
-    /// Reads the entries in a range, which should be short. There are none when the log is closed.
-    ///
-    /// # Errors
-    /// I/O errors of the system.
+    /// Reads the entries in `range`, which should be short. Returns no entries if the log is closed.
     pub async fn entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         match self.0.upgrade() {
             Some(open) => LogStore(open).read(range, usize::MAX).await,
@@ -177,8 +178,8 @@ impl LogDisk {
         }
     }
 
-    /// Returns the index of the last entry that may be purged, so that the rest of the log takes at most `keep` bytes. It is the last entry
-    /// of a closed segment, because only whole segments are deleted. Entries behind `last` stay in any case.
+    /// Returns the highest index to purge so that the remaining log takes at most `keep` bytes. Only whole segments are
+    /// deleted, so this is the last entry of a closed segment. The result never exceeds `max_index`.
     pub fn dispensable(&self, keep: u64, last: u64) -> Option<u64> {
         let open = self.0.upgrade()?;
         let state = open.shared.state();
@@ -194,16 +195,16 @@ impl LogDisk {
     }
 }
 
-/// The size of the log in bytes, without the blank rest of its last file.
+/// Log size in bytes, excluding the zero padding of the last segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogBytes {
-    /// On disk now.
+    /// Bytes currently on disk.
     pub held: u64,
-    /// All bytes that the log had when it was opened, and all that were written since, deleted or not.
+    /// Size when the log was opened plus all bytes written since, including deleted ones.
     pub written: u64,
 }
 
-/// Converts any range of indexes into one with a start and an exclusive end.
+/// Converts arbitrary index bounds into a half-open range.
 fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
     let from = match range.start_bound() {
         Bound::Included(&index) => index,
@@ -225,7 +226,7 @@ enum Source {
 }
 
 impl LogStore {
-    /// Reads the entries in a range, as many as fit `bytes`, but at least one.
+    /// Reads the entries in a range up to a byte limit. The first entry is returned regardless of its size.
     async fn read(&self, Range { start, end }: Range<u64>, bytes: usize) -> io::Result<Vec<Entry>> {
         let found = self.read_state(|state| {
             let file_of = |ordinal: u64| {
@@ -257,7 +258,7 @@ impl LogStore {
         if is_in_memory {
             return read_all();
         }
-        // Not on this thread: a slow read from disk could keep the node silent for too long.
+        // A slow disk read on this thread could leave the node unresponsive for too long.
         tokio::task::spawn_blocking(read_all).await.map_err(io::Error::other)?
     }
 }
@@ -270,7 +271,7 @@ impl RaftLogReader<Types<Tokio>> for LogStore {
         self.read(bounds(&range), usize::MAX).await
     }
 
-    /// Reads entries for a follower, no more than fit one message.
+    /// Reads as many entries as fit in one replication message.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         self.read(start..end, MESSAGE_BYTES).await
     }
@@ -301,9 +302,9 @@ impl RaftLogStorage<Types<Tokio>> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut state = self.0.shared.state();
-        // The committed position only saves work after a restart. The log never stores one that it does not hold, or one that goes back.
+        // The commit position only speeds up restarts. Clamp it to the last entry and never move it backward.
         match committed.min(state.contents.last()) {
-            // No sync of its own: it is written with the next one.
+            // Piggybacks on the next sync.
             Some(known) if Some(known) > state.contents.checkpoint.committed => state.put(Step::Committed(known)),
             _ => Ok(()),
         }
@@ -330,8 +331,9 @@ impl RaftLogStorage<Types<Tokio>> for LogStore {
         if self.read_state(|state| state.contents.last()) <= last {
             return Ok(());
         }
-        // Synced before this returns, although the log is written in order: the next write may be a snapshot, which is another file. If a
-        // crash kept the snapshot and lost this step, the log would contradict the snapshot, and the node could not start again.
+        // Log writes are ordered, but this still needs a sync: the next write may be a snapshot, which is a separate
+        // file. If the snapshot survived a crash and the truncation did not, the log would contradict the snapshot and
+        // the node could not restart.
         self.put_and_sync(Step::TruncateAfter(last)).await
     }
 

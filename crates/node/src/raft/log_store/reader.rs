@@ -1,4 +1,4 @@
-//! The files of a log, read without changing them: for `cloud-node log`, also while their node runs.
+//! Read-only access to the log files for `cloud-node log`. Safe to use while the node is running.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -9,11 +9,11 @@ use super::index::Found;
 use super::segments;
 use crate::raft::types::{Entry, LogId};
 
-/// What the files of a log hold.
+/// The contents of a log, as read from its segment files.
 pub struct LogFiles {
-    /// How far the log was known to be committed at its last sync. The node itself may know a little more.
+    /// The commit position as of the last fsync. The node's in-memory position may be slightly ahead.
     pub committed: Option<LogId>,
-    /// The last entry that only a snapshot has.
+    /// The last entry that was compacted into a snapshot.
     pub purged: Option<LogId>,
     pub entries: Vec<Entry>,
 }
@@ -21,7 +21,7 @@ pub struct LogFiles {
 /// Reads the log in `directory`.
 ///
 /// # Errors
-/// I/O errors of the system; `InvalidData` if the log is damaged.
+/// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn read_files(directory: &Path) -> io::Result<LogFiles> {
     let segments::Recovered { segments, contents } = segments::read(directory)?;
     let read = |(log_id, found)| {

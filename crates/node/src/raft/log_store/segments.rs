@@ -1,8 +1,8 @@
-//! The files of the log, called segments: how they are created, recovered after a crash, and deleted whole.
+//! Creation, crash recovery and deletion of log segment files.
 //!
-//! Recovery cuts off a half-written frame at the end of the log: nobody was told that it was kept. If a damaged frame has a later one
-//! behind it, no crash did that: recovery fails, names the place, and changes nothing. One case cannot be told apart: damage in the very
-//! last frame looks like a crash.
+//! Recovery truncates a torn frame at the end of the log, which was never acknowledged. An invalid frame followed by
+//! another frame cannot result from a crash, so recovery fails, reports the offset and modifies nothing. Corruption of
+//! the very last frame is indistinguishable from a torn write.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -13,48 +13,48 @@ use std::sync::Arc;
 use super::frame::{self, Checkpoint, FRAME_BYTES, FrameKey, HEAD_BYTES, invalid};
 use super::index::Contents;
 
-/// How many zeros are written ahead of the frames. They are few, so that the sync that brings them to the disk stays short.
+/// Number of zero bytes written ahead of the frames. Small enough that syncing them is fast.
 const BLANK_BYTES: usize = 128 << 10;
 
-/// One file of the log.
+/// A log segment file.
 #[derive(Clone, Debug)]
 pub struct Segment {
     pub ordinal: u64,
     pub file: Arc<File>,
     pub seal: FrameKey,
-    /// Where the last frame ends and the next one will begin.
+    /// Offset at which the next frame is written.
     pub end: usize,
-    /// Up to where the file's disk blocks are known to be allocated.
+    /// Offset up to which disk blocks are known to be allocated.
     pub allocated: usize,
-    /// The index of the log's last entry when this segment was full. `None` while frames are still written to it, or if the log had no
-    /// entry then.
+    /// Index of the log's last entry when this segment filled up. `None` if the segment is still active or the log was
+    /// empty at that point.
     pub ends_at: Option<u64>,
 }
 
-/// The result of a recovery.
+/// The segments and index reconstructed from disk.
 pub struct Recovered {
-    /// In the order of their ordinals; may be empty.
+    /// Sorted by segment number. May be empty.
     pub segments: Vec<Segment>,
     pub contents: Contents,
 }
 
-/// Reads the segments of a directory, cuts off what a crash has left half written, and syncs the rest. The sync matters because this
-/// process now answers for what a killed one had written but not synced. `has_voted` says that this log has held a vote, so its first
-/// segment was complete.
+/// Reads the segments in `directory`, truncates any torn write and syncs the rest. The sync is needed because this
+/// process may acknowledge data that a killed process wrote but never synced. `has_voted` means that the log has stored
+/// a vote, so its first segment was once complete.
 ///
 /// # Errors
-/// I/O errors of the system; `InvalidData` if the log is damaged. Its files are unchanged then.
+/// Returns `InvalidData` without modifying any file if the log is corrupt, or any underlying I/O error.
 pub fn recover(directory: &Path, has_voted: bool) -> io::Result<Recovered> {
     let mut files = segment_files(directory)?;
     let unfinished = match files.last() {
-        // If a log has voted, its only segment was complete once. A damaged head is then no sign of a crash during its creation.
+        // Once a vote was stored, a bad header in the only segment is corruption and not an interrupted creation.
         Some((ordinal, path)) if (files.len() > 1 || !has_voted) && is_unfinished(*ordinal, path)? => files.pop(),
         _ => None,
     };
     let mut recovered = Recovered { segments: Vec::new(), contents: Contents::default() };
     let mut torn = None;
     for (place, (ordinal, path)) in files.iter().enumerate() {
-        // Only the last segment may end in a torn frame: a segment is created only after the one before it is synced.
+        // Only the last segment can end in a torn frame, because a segment is created after its predecessor is synced.
         let is_last = place + 1 == files.len() && unfinished.is_none();
         torn = recovered.read(*ordinal, path, is_last, |path| OpenOptions::new().read(true).write(true).open(path))?;
     }
@@ -70,8 +70,8 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<Recovered> {
             last.file.set_len(last.end as u64)?;
             last.file.set_len(length)?;
         }
-        // Write the bytes again instead of only syncing them: after a failed sync the system may show pages that are not on the disk and
-        // never will be.
+        // Syncing alone is not enough: after a failed fsync, the page cache may hold pages that will never reach the
+        // disk. Rewrite them.
         let bytes = fs::read(path)?;
         last.file.write_all_at(&bytes[..last.end], 0)?;
         last.file.sync_all()?;
@@ -81,7 +81,8 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<Recovered> {
 }
 
 impl Recovered {
-    /// Reads the next segment. Returns how many bytes behind its last whole frame a torn frame takes; `None` if all of them are zero.
+    /// Reads the next segment. Returns the size of the torn frame after the last intact one, or `None` if only zeros
+    /// follow.
     fn read(
         &mut self,
         ordinal: u64,
@@ -124,10 +125,11 @@ impl Recovered {
     }
 }
 
-/// Reads the segments without changing them, also while their node writes. Leaves out what is half written at the end.
+/// Reads the segments without modifying them, ignoring any partial write at the end. Safe to call while the node is
+/// writing.
 ///
 /// # Errors
-/// I/O errors of the system; `InvalidData` if the log is damaged.
+/// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn read(directory: &Path) -> io::Result<Recovered> {
     let mut files = segment_files(directory)?;
     if let Some((ordinal, path)) = files.last()
@@ -144,24 +146,21 @@ pub fn read(directory: &Path) -> io::Result<Recovered> {
     Ok(read)
 }
 
-/// Whether a crash interrupted the creation of this file: its head is not whole, and nothing but zeros follows.
+/// Returns whether a crash interrupted the file's creation, leaving an invalid header followed only by zeros.
 fn is_unfinished(ordinal: u64, path: &Path) -> io::Result<bool> {
     let bytes = fs::read(path)?;
     let has_head = FrameKey::read_head(&bytes).is_some_and(|(_, found, _)| found == ordinal);
     Ok(!has_head && bytes.iter().skip(HEAD_BYTES).all(|byte| *byte == 0))
 }
 
-/// Creates a segment of `bytes` length and writes its head. All of it is synced when this returns.
-///
-/// # Errors
-/// I/O errors of the system.
+/// Creates a segment file of the given length, writes its header, and syncs the file and the directory.
 pub fn create(directory: &Path, ordinal: u64, bytes: usize, checkpoint: &Checkpoint) -> io::Result<Segment> {
     let mut key = [0; 32];
     aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("the system gives no random bytes"))?;
     let seal = FrameKey::new(key);
     let head = seal.head(ordinal, checkpoint)?;
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(path_of(directory, ordinal))?;
-    // Give the file its full length now: frames are then written into it, not behind its end, and their syncs need not write a new length.
+    // Set the full length up front so that later syncs do not have to update the file size.
     file.set_len(bytes as u64)?;
     file.write_all_at(&head, 0)?;
     file.sync_all()?;
@@ -170,12 +169,11 @@ pub fn create(directory: &Path, ordinal: u64, bytes: usize, checkpoint: &Checkpo
 }
 
 impl Segment {
-    /// Writes a frame behind the last one. If the frame needs new disk blocks, zeros are written behind it, up to the length `bytes` of the
-    /// file, so that the next frames need none: a sync with new blocks also writes metadata of the file, and takes nearly twice as long. A
-    /// frame of `BLANK_BYTES` or more gets no zeros, because frames of that size would need new blocks anyway.
+    /// Writes a frame at the end of the segment.
     ///
-    /// # Errors
-    /// I/O errors of the system.
+    /// A sync that allocates blocks also writes file metadata and takes nearly twice as long. So when a frame needs new
+    /// blocks, zeros are written after it (within the segment size) to preallocate blocks for later frames. This is
+    /// skipped for frames of `BLANK_BYTES` or more, since frames of that size need new blocks anyway.
     pub fn write(&mut self, frame: &[u8], bytes: usize) -> io::Result<()> {
         self.file.write_all_at(frame, self.end as u64)?;
         let end = self.end + frame.len();
@@ -189,10 +187,7 @@ impl Segment {
     }
 }
 
-/// Deletes segments. Once this returns, none of them comes back after a power cut.
-///
-/// # Errors
-/// I/O errors of the system.
+/// Deletes segments and syncs the directory, so that the deletion survives a power loss.
 pub fn delete(directory: &Path, segments: &[Segment]) -> io::Result<()> {
     for segment in segments {
         fs::remove_file(path_of(directory, segment.ordinal))?;
@@ -204,7 +199,7 @@ fn path_of(directory: &Path, ordinal: u64) -> PathBuf {
     directory.join(format!("{ordinal:020}.wal"))
 }
 
-/// The files of the log with their ordinals, in order.
+/// Returns the number and path of each segment file, in order.
 fn segment_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for file in fs::read_dir(directory)? {
@@ -216,7 +211,7 @@ fn segment_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(files)
 }
 
-/// `None` if all bytes are zero. Compares whole blocks, because a segment ends in up to 8 MiB of zeros.
+/// Returns `None` if all bytes are zero. Compares block by block, because a segment ends in up to 8 MiB of zeros.
 fn length_without_trailing_zeros(bytes: &[u8]) -> Option<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let (index, block) = bytes.chunks(ZEROS.len()).enumerate().rfind(|(_, block)| **block != ZEROS[..block.len()])?;

@@ -1,4 +1,4 @@
-//! The log recovers from everything that a crash can leave behind, and refuses all other damage.
+//! Tests that the log recovers from any state a crash can leave and rejects all other corruption.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,7 +13,7 @@ use super::frame::{self, Checkpoint, FRAME_BYTES, FrameKey, HEAD_BYTES, Record, 
 use super::{LogStore, SEGMENT_BYTES};
 use crate::raft::types::{Command, Entry, LogId, Payload, Vote};
 
-/// A small segment length, so that a few entries fill several files.
+/// Small enough that a few entries span several segments.
 const SMALL: usize = 8 << 10;
 
 fn vote(term: u64) -> Vote {
@@ -54,21 +54,21 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The written part of the log's only file.
+/// Returns the used portion of the log's only segment.
 fn written(log: &LogStore, directory: &Path) -> Vec<u8> {
     let mut bytes = fs::read(&files(directory)[0]).unwrap();
     bytes.truncate(log.disk().bytes().unwrap().held as usize);
     bytes
 }
 
-/// A new directory with a log whose only file has these bytes.
+/// Creates a log directory whose only segment contains `bytes`.
 fn directory_with(bytes: &[u8]) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join(format!("{:020}.wal", 1)), bytes).unwrap();
     directory
 }
 
-/// A crash may cut off everything behind the last completed sync, or leave it blank where the file already had its full length.
+/// After a crash, unsynced data may be missing, or zeroed if the file was already at full length.
 #[tokio::test]
 async fn only_the_torn_frame_at_the_end_is_cut_off_after_a_crash() {
     let open = |directory: &Path| open_with(directory, SMALL);
@@ -79,14 +79,14 @@ async fn only_the_torn_frame_at_the_end_is_cut_off_after_a_crash() {
     let synced = written(&log, directory.path()).len();
     log.blocking_append([entry(3, 2)]).await.unwrap();
     let whole = written(&log, directory.path());
-    // A frame that only lacks zeros at its end is whole, because the rest of the file is zeros.
+    // A frame missing only trailing zeros is still intact, because the rest of the file is zeroed.
     let end = whole.iter().rposition(|byte| *byte != 0).unwrap() + 1;
 
     for length in synced..end {
         let cut = whole[..length].to_vec();
         let mut blank = cut.clone();
         blank.resize(SMALL, 0);
-        // The end of the frame reached the disk, but its beginning did not.
+        // The end of the frame reached the disk, but the start did not.
         let mut hole = whole.clone();
         hole[synced..length.max(synced + 8)].fill(0);
         for bytes in [cut, blank, hole] {
@@ -94,7 +94,7 @@ async fn only_the_torn_frame_at_the_end_is_cut_off_after_a_crash() {
             let mut log = open(crashed.path()).unwrap_or_else(|error| panic!("{length}: {error}"));
             assert_eq!(log.read_vote().await.unwrap(), Some(vote(3)), "{length}");
             assert_eq!(ids(&mut log).await, [log_id(1, 0), log_id(2, 1)], "{length}");
-            // New entries are written over the torn frame.
+            // New entries overwrite the torn frame.
             log.blocking_append([entry(4, 2)]).await.unwrap();
             drop(log);
             let mut log = open(crashed.path()).unwrap();
@@ -103,7 +103,7 @@ async fn only_the_torn_frame_at_the_end_is_cut_off_after_a_crash() {
     }
 }
 
-/// A client may store a value that looks like a frame. It is not taken for one, because it stands in another place.
+/// A client may store a copy of a valid frame as a value. It fails validation because its offset differs.
 #[tokio::test]
 async fn a_torn_entry_that_holds_whole_frames_is_cut_off() {
     let directory = tempfile::tempdir().unwrap();
@@ -191,7 +191,7 @@ async fn a_missing_or_strange_segment_is_refused_and_a_half_made_one_is_made_aga
     }
 }
 
-/// Entries are read back unchanged from memory, from disk and after a restart. Purged segments are deleted whole.
+/// Covers reads from the cache, from disk and after a restart, and the deletion of purged segments.
 #[tokio::test]
 async fn entries_are_read_as_they_were_written_until_they_are_purged() {
     let directory = tempfile::tempdir().unwrap();
@@ -200,7 +200,7 @@ async fn entries_are_read_as_they_were_written_until_they_are_purged() {
     for entries in all.chunks(7) {
         log.blocking_append(entries.iter().cloned()).await.unwrap();
     }
-    // More than is kept in memory.
+    // The entries exceed the cache capacity.
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), all);
     assert_eq!(log.try_get_log_entries(10..=12).await.unwrap(), all[10..13]);
     assert_eq!(log.try_get_log_entries(399..1000).await.unwrap(), all[399..]);
@@ -216,7 +216,7 @@ async fn entries_are_read_as_they_were_written_until_they_are_purged() {
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 380)));
     let (before, dispensable) = (files(directory.path()).len(), log.disk().dispensable(4 << 20, 300).unwrap());
     log.purge(log_id(1, dispensable)).await.unwrap();
-    // The purge shares a sync with the vote. The segments are deleted after it.
+    // The purge shares a sync with the vote, after which the segments are deleted.
     log.save_vote(&vote(3)).await.unwrap();
     drop(log);
     assert!(files(directory.path()).len() + 4 < before, "{before} files before");
@@ -239,12 +239,12 @@ async fn a_committed_position_that_the_log_does_not_hold_is_not_kept() {
     log.save_committed(Some(log_id(1, 5))).await.unwrap();
     log.save_committed(Some(log_id(1, 0))).await.unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 1)));
-    // No sync was asked for, but a log that is closed properly writes everything.
+    // A clean shutdown flushes pending operations even if no sync was requested.
     drop(log);
     assert_eq!(open(directory.path()).unwrap().read_committed().await.unwrap(), Some(log_id(1, 1)));
 }
 
-/// A node that has voted must not take the loss of its log for a first start: it could vote again in the same term.
+/// A node that has voted must not mistake a lost log for a first start, or it could vote twice in the same term.
 #[tokio::test]
 async fn a_log_that_is_lost_after_a_vote_is_refused() {
     let root = tempfile::tempdir().unwrap();
@@ -263,7 +263,6 @@ async fn a_log_that_is_lost_after_a_vote_is_refused() {
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
 }
 
-/// A frame is valid only at the place, and in the segment, for which it was written.
 #[test]
 fn a_frame_is_valid_only_in_its_own_place() {
     let seal = FrameKey::new([1; 32]);
@@ -312,7 +311,7 @@ fn a_damaged_segment_head_is_not_read() {
     }
 }
 
-/// No crash leaves such holes, and the files' numbers alone would not show them.
+/// A crash cannot cause these gaps, and segment numbers alone would not reveal them.
 #[tokio::test]
 async fn a_hole_between_or_before_the_entries_is_refused() {
     let directory = tempfile::tempdir().unwrap();
@@ -327,7 +326,7 @@ async fn a_hole_between_or_before_the_entries_is_refused() {
         let error = open_with(directory.path(), SMALL).err().unwrap_or_else(|| panic!("not seen: {word}"));
         assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(word), "{error}");
     };
-    // The last frame of a segment that is not the last one is blank.
+    // Zero the last frame of a non-final segment.
     let (seal, _, _) = FrameKey::read_head(&whole).unwrap();
     let (mut last, mut end) = (0, HEAD_BYTES);
     while let Some(body) = seal.frame(&whole, end) {
@@ -343,7 +342,8 @@ async fn a_hole_between_or_before_the_entries_is_refused() {
     assert_eq!(ids(&mut open_with(directory.path(), SMALL).unwrap()).await.len(), 30);
 }
 
-/// If a log has voted, a damaged head in its only segment is damage, not a half-made file. Nothing is deleted.
+/// After a vote, a bad header in the only segment is corruption and not an interrupted creation, so the file must not
+/// be deleted.
 #[tokio::test]
 async fn a_damaged_only_segment_is_refused_after_a_vote() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! The thread that writes and syncs the log. It brings one frame at a time to the disk, and everything that arrives meanwhile goes into the
-//! next frame. So a single writer never waits for a timer, and hundreds of writers share one sync.
+//! The log's writer thread, which implements group commit. It writes and syncs one frame at a time, and operations that
+//! arrive in the meantime are batched into the next frame. A lone writer never waits for a timer, and hundreds of
+//! concurrent writers share one fsync.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,31 +17,31 @@ use super::segments::{self, Segment};
 use crate::raft::stall_timer::WaitClock;
 use crate::raft::types::{LogId, Tokio, Types};
 
-/// The largest frame buffer that is kept for reuse.
+/// Maximum capacity of a frame buffer retained for reuse.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
-/// State that the users of the log share with its thread.
+/// State shared between the log's handles and its writer thread.
 pub struct Shared {
     state: Mutex<State>,
-    /// Wakes the thread: a user waits for a sync, or the log is to be closed.
+    /// Signaled when a sync is requested or the log is closed.
     has_work: Condvar,
     pub clock: Arc<WaitClock>,
     directory: PathBuf,
     segment_bytes: usize,
 }
 
-/// The log as its users see it: a step that was put into it shows at once, on disk or not.
+/// In-memory state of the log. Operations are visible here immediately, before they are durable.
 pub struct State {
     pub contents: Contents,
-    /// The frame that is being filled, and is written next.
+    /// The frame that collects operations for the next write.
     next: Frame,
-    /// The buffer of an earlier frame, to be reused for the frame after `next`.
+    /// Recycled buffer for the frame after the pending one.
     spare: Vec<u8>,
-    /// The files on disk, in order. Frames go to the last one.
+    /// Segment files, in order. Frames are appended to the last one.
     pub segments: Vec<Segment>,
-    /// All bytes that `segments` had when the log was opened, and all that were written since, deleted or not.
+    /// Size of `segments` when the log was opened plus all bytes written since, including deleted ones.
     pub written: u64,
-    /// The disk's fault that has ended the log. Every later step fails with it.
+    /// The fatal disk error, if any. All later operations fail with it.
     fault: Option<(io::ErrorKind, String)>,
     is_closed: bool,
 }
@@ -51,11 +52,11 @@ struct Frame {
     waiters: Vec<Waiter>,
 }
 
-/// Something that waits for a sync.
+/// A pending action that runs when a sync completes.
 pub enum Waiter {
     Caller(oneshot::Sender<io::Result<()>>),
     Entries(IOFlushed<Types<Tokio>>),
-    /// Asks to delete the segments that have no entries behind this one, once the purge itself is on disk.
+    /// Once the purge is durable, deletes the segments that have no entries after this one.
     Purge(LogId),
 }
 
@@ -74,19 +75,19 @@ impl Waiter {
     }
 }
 
-/// A frame on its way to the disk.
+/// A frame to write, with its target segment.
 struct Job {
     frame: Frame,
     segment: Segment,
-    /// Set if the frame fills its segment: the checkpoint with which the next segment begins.
+    /// The checkpoint for the next segment's header, if this frame fills the current segment.
     next_begins: Option<Checkpoint>,
 }
 
 impl State {
-    /// Adds a step to the next frame.
+    /// Applies an operation and adds it to the pending frame.
     ///
     /// # Errors
-    /// The fault that has ended the log; `InvalidData` if the step is too large.
+    /// Returns the stored disk error if the log has failed, or `InvalidData` if the operation is too large.
     pub fn put(&mut self, step: Step) -> io::Result<()> {
         self.working()?;
         let number = self.next.number;
@@ -101,7 +102,7 @@ impl State {
         Ok(())
     }
 
-    /// Takes the frame that is next to be written, and starts another one.
+    /// Takes the pending frame for writing and replaces it with an empty one.
     fn begin_job(&mut self, segment_bytes: usize) -> Job {
         let mut bytes = mem::take(&mut self.spare);
         bytes.resize(FRAME_BYTES, 0);
@@ -116,7 +117,6 @@ impl State {
         Job { frame, segment: segment.clone(), next_begins }
     }
 
-    /// Keeps the buffer of a written frame for reuse.
     fn keep_buffer(&mut self, mut bytes: Vec<u8>) {
         bytes.clear();
         bytes.shrink_to(KEPT_BUFFER_BYTES);
@@ -140,20 +140,20 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Tells `waiter` when everything that was put into the log before this call is on disk.
+    /// Requests a sync. `waiter` is notified once all earlier operations are durable.
     pub fn sync(&self, mut state: MutexGuard<'_, State>, waiter: Waiter) {
         state.next.waiters.push(waiter);
         drop(state);
         self.has_work.notify_one();
     }
 
-    /// Lets the thread end once it has written everything.
+    /// Signals the thread to flush pending operations and exit.
     pub fn close(&self) {
         self.state().is_closed = true;
         self.has_work.notify_one();
     }
 
-    /// Writes until the log is closed.
+    /// Runs the write loop until the log is closed.
     pub fn run(&self) {
         let _ended = EndGuard(self);
         while let Some(job) = self.next_job() {
@@ -161,8 +161,8 @@ impl Shared {
         }
     }
 
-    /// Waits until a user wants a sync or the log is closed, and takes the next frame. At the close this includes steps for which nobody
-    /// waits. Returns `None` when everything is written.
+    /// Blocks until a sync is requested or the log is closed, then takes the pending frame. On close, operations
+    /// without a waiter are flushed too. Returns `None` once the log is closed and flushed.
     fn next_job(&self) -> Option<Job> {
         let mut state = self.state();
         while state.next.waiters.is_empty() {
@@ -177,7 +177,7 @@ impl Shared {
         Some(state.begin_job(self.segment_bytes))
     }
 
-    /// Writes and syncs a frame, tells those that wait for it, and then creates and deletes segments as needed.
+    /// Writes and syncs a frame, notifies its waiters, then creates and deletes segments as needed.
     fn carry_out(&self, mut job: Job) {
         self.clock.begin(time::now());
         let result = self.write(&mut job);
@@ -193,7 +193,7 @@ impl Shared {
                 self.note_fault(&self.delete_upto(upto));
             }
         }
-        // The clock stops only now: a disk that hangs while it creates or deletes a file has stalled as well.
+        // Stop the timer last, so that a hang while creating or deleting a file also counts as a disk stall.
         self.clock.count(time::now());
         self.state().keep_buffer(bytes);
     }
@@ -208,7 +208,7 @@ impl Shared {
         segment.file.sync_data()
     }
 
-    /// Records that a frame is on disk, or that the disk has failed and ended the log.
+    /// Updates the state after a write, or records the disk error.
     fn settle(&self, job: &Job, result: &io::Result<()>) {
         if result.is_err() {
             return self.note_fault(result);
@@ -245,7 +245,8 @@ impl Shared {
         segments::delete(&self.directory, &dispensable)
     }
 
-    /// Ends the log if `result` is an error: a write that the disk lost is never repeated, so nothing may follow it.
+    /// Fails the log permanently if `result` is an error. A lost write is never retried, so no later write may follow
+    /// it.
     fn note_fault(&self, result: &io::Result<()>) {
         let Err(error) = result else { return };
         let mut state = self.state();
@@ -263,7 +264,7 @@ impl Shared {
     }
 }
 
-/// Runs when the thread ends, also by a panic. Everyone who waits for a sync gets an error, and so does everyone who comes later.
+/// Fails all current and future sync waiters when the thread exits, including on panic.
 struct EndGuard<'a>(&'a Shared);
 
 impl Drop for EndGuard<'_> {

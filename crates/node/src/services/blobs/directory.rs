@@ -8,8 +8,8 @@
 //! kept/cluster-ID/         the same layout, for a cluster that does not own `kept/`
 //! ```
 //!
-//! In a directory that it does not own, a cluster deletes only the blobs that its own users withdrew. A restored cluster has the id of the
-//! original, and so inherits its directory.
+//! In a directory that it does not own, a cluster deletes only the blobs that its own users withdrew. A restored
+//! cluster has the id of the original, and so inherits its directory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -38,7 +38,8 @@ pub struct BlobDirectory {
 }
 
 impl BlobDirectory {
-    /// Finds the directory of `cluster`. Claims `root` if it has no owner, and is empty or holds a blob that the ledger references.
+    /// Finds the directory of `cluster`. Claims `root` if it has no owner, and is empty or holds a blob that the ledger
+    /// references.
     pub fn resolve(
         root: &KeptStore,
         cluster: ClusterId,

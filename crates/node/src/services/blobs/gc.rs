@@ -1,4 +1,4 @@
-//! Runs the blob garbage collector ([`blob_gc`](crate::core::blob_gc)) on a directory, and logs every change.
+//! Runs the blob garbage collector ([`blob_gc`](image_cloud_core::blob_gc)) on a directory, and logs every change.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -71,7 +71,7 @@ impl KeptStore {
     /// Quarantines unreferenced blobs, and returns the referenced ones that are missing.
     ///
     /// # Errors
-    /// The directory cannot be read.
+    /// Fails if the directory cannot be read.
     #[deprecated = "nodes collect garbage themselves"]
     pub fn tidy(&self, named: &BTreeSet<KeptFile>) -> io::Result<BTreeSet<KeptFile>> {
         self.perform_all(self.plan(&mut Collector::default(), named, &Withdrawals::default(), Duration::ZERO)?);
@@ -86,7 +86,7 @@ impl KeptStore {
     fn delete_abandoned_transfers(&self) -> io::Result<()> {
         let cutoff = Date(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
         for file in list(&self.directory)?.iter().filter(|file| file.is_partial && file.modified < cutoff) {
-            // The next collection tries again.
+            // Best effort: the next collection retries.
             let _ = fs::remove_file(&file.path);
         }
         Ok(())
@@ -117,7 +117,7 @@ impl KeptStore {
         for (blob, action) in actions {
             match ignore_not_found(self.perform(&blob, action)) {
                 Ok(Some(())) => quarantined += u64::from(action == Action::Quarantine),
-                // Another node that shares the directory was faster.
+                // Another node that shares the directory got there first.
                 Ok(None) => {}
                 Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
             }

@@ -1,19 +1,21 @@
-//! Pictures that the cluster keeps for their readers, so that the owner may be away.
+//! Blob storage: the cluster stores shared images, so that recipients can fetch them while the owner is offline.
 //!
-//! The directory follows the ledger, which references the blobs of all open offers and share links. Once a minute, each node fetches the
-//! referenced blobs that it lacks from its peers, and collects garbage (`gc.rs`) in the directory that its cluster owns (`directory.rs`).
+//! The ledger references the blobs of all open offers and share links. Once a minute, each node fetches any missing
+//! referenced blobs from its peers, and collects garbage (`gc.rs`) in the directory that its cluster owns
+//! (`directory.rs`).
 //!
 //! ```text
 //! client (alice)             node 1                         node 2
-//!   │ PUT the file ───────────▶│ on disk                      │
-//!   │                          │ take this file ─────────────▶│
-//!   │                          │◀───────────── its pieces ────│
-//!   │                          │◀──────────────────── taken ──│ on disk
-//!   │◀── a majority has it ────│                              │
-//!   │ offer it to bob ────────▶│ an entry of the log names it
+//!   │ PUT blob ───────────────▶│ fsync                        │
+//!   │                          │ replicate ──────────────────▶│
+//!   │                          │◀───────────── fetch chunks ──│
+//!   │                          │◀────────────────────── ack ──│ fsync
+//!   │◀── stored on a quorum ───│                              │
+//!   │ offer to bob ───────────▶│ a log entry references the blob
 //! ```
 //!
-//! The file is locked twice (`identity/second_lock.rs`), so neither a node nor a stolen disk shows the picture.
+//! Blobs have a second layer of encryption (`identity/blob_key.rs`), so neither a node nor a stolen disk reveals the
+//! image.
 
 mod directory;
 mod gc;
@@ -52,49 +54,49 @@ use super::ledger::LedgerAccess;
 use crate::state::Keys;
 use crate::transport::{CallError, Links};
 
-/// How often the directory is compared with the ledger, and how soon after the node's start, or after an attempt that failed.
+/// Interval between resyncs with the ledger, and the shorter delay after startup, from which failed attempts back off.
 const PAUSE: Duration = Duration::from_secs(60);
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 
-/// How often the other nodes are asked for a newer cluster key.
+/// Interval for polling peers for a newer cluster key.
 const KEYS_EVERY: Duration = Duration::from_secs(3);
 
-/// How long another node may take to send a piece.
+/// Timeout for fetching one chunk from a peer.
 const PIECE_LIMIT: Duration = Duration::from_secs(30);
 
-/// How many pieces are asked for at the same time, because each takes a round trip.
+/// Number of chunk requests that are pipelined to hide the round-trip time.
 const PIECES_AHEAD: usize = 4;
 
-/// How long the other nodes may take to get a new file, plus the time that its size needs.
+/// Base timeout for replicating a new blob. Transfer time for its size is added.
 const SPREADING: Duration = Duration::from_secs(60);
 
-/// How many files may arrive, and leave, at the same time.
+/// Maximum number of concurrent uploads and downloads.
 const AT_ONCE: usize = 64;
-/// How many of them may leave by one link. Further ones wait.
+/// Maximum number of concurrent downloads per share link. Further requests wait.
 const AT_ONCE_BY_LINK: usize = 4;
 
-/// How long a caller waits for its turn.
+/// Timeout for acquiring a transfer permit.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The pictures that this node keeps.
+/// Stores, replicates and serves this node's blobs.
 pub struct KeptPictures {
     pub store: KeptStore,
     pub links: Links,
     pub ledger: LedgerAccess,
-    /// The cluster keys, which nodes also get from one another.
+    /// The cluster keys, which are also synchronized between nodes.
     pub keys: Arc<Keys>,
-    /// The largest file.
+    /// Maximum size of one blob.
     pub most_bytes: u64,
-    /// How much is kept for one user.
+    /// Storage quota per user.
     pub most_user_bytes: u64,
     turns: Arc<Semaphore>,
-    /// Those of whoever opens links. They have their own, so that they keep nobody else out.
+    /// Separate pool, so link downloads cannot starve registered users.
     turns_of_links: Arc<Semaphore>,
-    /// Those of each link that is being opened.
+    /// One semaphore per share link with downloads in progress.
     turns_of_link: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
 }
 
-/// The turn of a file that arrives or leaves. It ends when this is dropped.
+/// A permit for one upload or download, released on drop.
 pub struct Turn {
     _of_all: OwnedSemaphorePermit,
     _of_link: Option<OwnedSemaphorePermit>,
@@ -114,15 +116,13 @@ impl KeptPictures {
         KeptPictures { store, links, ledger, keys, most_bytes, most_user_bytes, turns, turns_of_links, turns_of_link }
     }
 
-    /// Whether the cluster keeps pictures.
+    /// Whether blob storage is enabled.
     pub fn is_on(&self) -> bool {
         self.ledger.raft.level() >= Level::KEEPS_PICTURES && self.most_user_bytes > 0
     }
 
-    /// Must come before anything about kept pictures is sent or logged, because older nodes would not understand it.
-    ///
-    /// # Errors
-    /// The cluster does not keep pictures.
+    /// Fails if blob storage is disabled. Must be called before sending or proposing any blob message, because older
+    /// nodes cannot decode them.
     fn check_is_on(&self) -> Result<(), Problem> {
         if self.is_on() {
             return Ok(());
@@ -141,10 +141,10 @@ impl KeptPictures {
         }
     }
 
-    /// Begins to take a file from its owner. Without an [`Arriving`] in the result, the file is here already.
+    /// Starts an upload from the blob's owner. Returns no [`Arriving`] if this node already has the blob.
     ///
     /// # Errors
-    /// The file is too large, the disk is full, or the cluster does not keep pictures.
+    /// Fails if the blob is too large, the disk is full or blob storage is disabled.
     pub async fn begin(&self, file: KeptFile) -> Result<(Option<Arriving>, Turn), Problem> {
         self.check_is_on()?;
         let limit = self.most_bytes;
@@ -160,10 +160,10 @@ impl KeptPictures {
         Ok((Some(directory.store.begin(file).await.map_err(refused)?), turn))
     }
 
-    /// Has the other nodes take a file that this node has. Returns when a majority of all nodes has it on disk.
+    /// Replicates a local blob to the other voters. Returns once a quorum has it on disk.
     ///
     /// # Errors
-    /// No majority takes it.
+    /// Fails if no quorum stores the blob.
     pub async fn spread(&self, file: KeptFile) -> Result<(), Problem> {
         let others = self.others();
         let needed = majority(others.len() + 1);
@@ -192,10 +192,11 @@ impl KeptPictures {
         Ok(())
     }
 
-    /// Checks that the cluster has a file, before an offer names it. So nobody fills the ledger with files that are nowhere.
+    /// Verifies that some node has the blob before an offer references it, so that the ledger cannot be filled with
+    /// dangling references.
     ///
     /// # Errors
-    /// No node that answers has it.
+    /// Fails if no reachable node has the blob.
     pub async fn check(&self, file: KeptFile) -> Result<(), Problem> {
         self.check_is_on()?;
         if self.renew(file).await {
@@ -213,13 +214,14 @@ impl KeptPictures {
         Err(Problem::new(ProblemCode::NotFound, detail))
     }
 
-    /// Opens the file of an offer to this user, or by this user.
+    /// Opens the blob of an offer that `user` sent or received.
     ///
     /// # Errors
-    /// There is no such offer, or no node has its file.
+    /// Fails if the offer does not exist or no node has its blob.
     pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, KeptFile, Turn), Problem> {
         let missing = |detail: String| Problem::new(ProblemCode::NotFound, detail);
-        // An offer's blob never changes, but a share link's list does, and a stale list may name images that were removed since.
+        // An offer's blob never changes, but a share link's list does, and a stale list may include images that have
+        // since been removed.
         if self.ledger.raft.read(|ledger| ledger.letters().kept().offer(offer).is_none()).1 {
             self.ledger.read_barrier().await?;
         }
@@ -229,12 +231,12 @@ impl KeptPictures {
         self.open_file(turn, file).await
     }
 
-    /// Opens a file of a link.
+    /// Opens a blob of a share link.
     ///
     /// # Errors
-    /// No node has it.
+    /// Fails if no node has the blob.
     pub async fn open_for_link(&self, link: UserId, file: KeptFile) -> Result<(File, KeptFile, Turn), Problem> {
-        // Whoever waits for a turn of the link takes none from other links.
+        // Acquire the per-link permit first, so that waiting requests hold no permits that other links need.
         let of_link = Self::turn(&self.turns_of(link)).await?;
         let turn = Turn { _of_all: Self::turn(&self.turns_of_links).await?, _of_link: Some(of_link) };
         self.open_file(turn, file).await
@@ -251,7 +253,7 @@ impl KeptPictures {
         fresh
     }
 
-    /// Opens a file that the ledger names. If it is not here, gets it from another node first.
+    /// Opens a referenced blob, fetching it from a peer if it is missing locally.
     async fn open_file(&self, turn: Turn, file: KeptFile) -> Result<(File, KeptFile, Turn), Problem> {
         let open = async || self.with_blob(file, move |store| store.open(file)).await;
         let mut opened = open().await;
@@ -263,7 +265,7 @@ impl KeptPictures {
         Ok((opened.ok_or_else(missing)?, file, turn))
     }
 
-    /// Gets a file from whichever node has it. Not having found it is no error.
+    /// Fetches a blob from the first peer that has it. Returns `Ok` even if none does.
     async fn fetch_from_any(&self, file: KeptFile) -> Result<(), Problem> {
         for other in self.others() {
             match self.fetch(other, file).await {
@@ -275,7 +277,7 @@ impl KeptPictures {
         Ok(())
     }
 
-    /// Answers another node.
+    /// Handles a blob request from a peer.
     pub async fn answer(&self, caller: MemberId, request: KeptRequest) -> KeptResponse {
         match request {
             KeptRequest::Take(file) if file.bytes > self.most_bytes => KeptResponse::Full,
@@ -285,7 +287,7 @@ impl KeptPictures {
                 Err(FetchError::Store(StoreError::Full { .. })) => KeptResponse::Full,
                 Err(_) => KeptResponse::Missing,
             },
-            // After a rotation a node that is no member must not get the new key, whatever certificate it has.
+            // A non-member must never receive a rotated key, even if its certificate is valid.
             KeptRequest::Keys { .. } if !self.is_member(caller) => KeptResponse::Missing,
             KeptRequest::Keys { current } => {
                 let keys = self.keys.clone();
@@ -304,8 +306,8 @@ impl KeptPictures {
         self.with_blob(file, move |store| Some(store.renew(file))).await.unwrap_or(false)
     }
 
-    /// Calls `access` if this node has the blob, restoring it from quarantine if necessary. Disk I/O stays off the caller's thread, which
-    /// also runs Raft.
+    /// Calls `access` if this node has the blob, restoring it from quarantine if necessary. Disk I/O stays off the
+    /// caller's thread, which also runs Raft.
     async fn with_blob<T: Send + 'static>(
         &self,
         file: KeptFile,
@@ -315,7 +317,8 @@ impl KeptPictures {
         spawn_blocking(move || directory.restore(file).then(|| access(&directory.store))?).await.ok()?
     }
 
-    /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node runs.
+    /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node
+    /// runs.
     async fn directory(&self) -> Result<BlobDirectory, StoreError> {
         let cluster = self.ledger.raft.cluster_id();
         let cluster =
@@ -329,7 +332,8 @@ impl KeptPictures {
         if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
             directory = resolve().await?;
             if !directory.is_owned {
-                // The subdirectory also records the decision: otherwise the cluster's own uploads would later make it adopt the root.
+                // The subdirectory also records the decision: otherwise the cluster's own uploads would later make it
+                // adopt the root.
                 let own = BlobDirectory::subdirectory(&self.store, cluster);
                 let create = move || create_private_directory(&own.store.directory).map(|_| own);
                 directory = self.blocking(create).await.unwrap_or(directory);
@@ -350,7 +354,7 @@ impl KeptPictures {
         result.map_err(|error| self.store.disk_error(error))
     }
 
-    /// Gets a file from another node.
+    /// Downloads a blob from a peer.
     async fn fetch(&self, from: MemberId, file: KeptFile) -> Result<(), FetchError> {
         let mut arriving = self.directory().await?.store.begin(file).await?;
         let ask = async |first| self.links.kept(from, KeptRequest::Piece { file, from: first }, PIECE_LIMIT).await;
@@ -368,13 +372,12 @@ impl KeptPictures {
         self.ledger.raft.memberships().borrow().places.contains_key(&node)
     }
 
-    /// The other voters.
     fn others(&self) -> Vec<MemberId> {
         let me = self.ledger.shared.member;
         self.ledger.raft.memberships().borrow().voters.iter().copied().filter(|voter| *voter != me).collect()
     }
 
-    /// Lets the directory follow the ledger, for as long as the node runs.
+    /// Periodically resyncs the blob directory with the ledger while the node runs.
     pub async fn follow_ledger(&self) {
         let node = self.ledger.shared.node();
         let (mut pause, mut previous, mut has_warned) = (FIRST_PAUSE, now(), false);
@@ -400,8 +403,7 @@ impl KeptPictures {
         }
     }
 
-    /// Asks the other nodes again and again whether the cluster has a newer key: after `cloud-node key rotate` somebody may have forgotten this
-    /// machine.
+    /// Polls peers for a newer cluster key, in case this machine was missed after `cloud-node key rotate`.
     pub async fn follow_keys(&self) {
         loop {
             sleep(KEYS_EVERY).await;
@@ -427,13 +429,14 @@ impl KeptPictures {
         }
     }
 
-    /// Collects garbage, and restores or fetches missing blobs. Returns the directory, unless the cluster has never stored a blob.
+    /// Collects garbage, and restores or fetches missing blobs. Returns the directory, unless the cluster has never
+    /// stored a blob.
     async fn resync(
         &self,
         collector: Arc<Mutex<GarbageCollector>>,
         elapsed: Duration,
     ) -> Result<Option<BlobDirectory>, Problem> {
-        // A partitioned node does not know which blobs are referenced now, and must not delete any.
+        // A partitioned node may have stale references, so it must not delete any blobs.
         self.ledger.read_barrier().await?;
         let (root, (_, ledger)) = (self.store.directory.clone(), self.ledger.raft.ledger());
         let withdrawals = ledger.withdrawals().clone();
@@ -456,7 +459,7 @@ impl KeptPictures {
     }
 }
 
-/// Why a file did not come from another node.
+/// Failure to fetch a blob from a peer.
 enum FetchError {
     Store(StoreError),
     Missing,
@@ -474,7 +477,7 @@ impl From<CallError> for FetchError {
     }
 }
 
-/// The refusal for a caller whose file is not stored.
+/// Converts a store error to an API problem.
 pub fn refused(error: StoreError) -> Problem {
     let code = match &error {
         StoreError::Full { .. } => ProblemCode::StorageFull,

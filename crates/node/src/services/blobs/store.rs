@@ -1,4 +1,4 @@
-//! Reads and writes the blobs in a directory. Each blob is named by the hash of its content.
+//! A content-addressed blob store in a local directory.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, Timespec, Timestamps, UTIME_NOW, fallocate, fut
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 
-/// Why a file is not stored.
+/// Failure to store a blob.
 #[derive(Debug, Error)]
 pub enum StoreError {
     #[error("the disk of this node has only {} left, and {} of it are for the log: make room there, for example by emptying kept/quarantine", size(*.free), size(*.reserved))]
@@ -22,11 +22,11 @@ pub enum StoreError {
     Disk { path: PathBuf, source: io::Error },
 }
 
-/// The directory.
+/// A directory of blobs, each named by its hash.
 #[derive(Clone, Debug)]
 pub struct KeptStore {
     pub directory: PathBuf,
-    /// How much room stays free for the log, in bytes.
+    /// Free space reserved for the Raft log, in bytes.
     pub reserved: u64,
 }
 
@@ -35,19 +35,19 @@ impl KeptStore {
         self.directory.join(hash.to_string())
     }
 
-    /// Whether the file is here.
+    /// Whether the blob exists with the expected size.
     pub fn has(&self, file: KeptFile) -> bool {
         self.path(file.hash).metadata().is_ok_and(|there| there.len() == file.bytes)
     }
 
-    /// Whether the file is here. If so, it stays for a while even if the ledger does not name it.
+    /// Whether the blob exists. If so, updates its mtime, which restarts its garbage collection grace period.
     pub fn renew(&self, file: KeptFile) -> bool {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };
         self.has(file) && File::open(self.path(file.hash)).is_ok_and(|there| futimens(there, &times).is_ok())
     }
 
-    /// Opens a file, unless it is damaged. A damaged one is deleted, so that the node gets a new copy from another one.
+    /// Opens a blob and verifies its hash. A corrupt blob is deleted, so that it is fetched again from a peer.
     pub fn open(&self, file: KeptFile) -> Option<File> {
         let path = self.path(file.hash);
         let mut there = File::open(&path).ok()?;
@@ -62,12 +62,12 @@ impl KeptStore {
         self.has(file).then_some(there)
     }
 
-    /// The next piece of a file, which is empty at its end.
+    /// Reads the chunk at offset `from`. The chunk is empty at the end of the blob.
     pub fn piece(&self, file: KeptFile, from: u64) -> Option<Vec<u8>> {
         if !self.has(file) {
             return None;
         }
-        // Who fetches a file begins with its first byte: then the whole file is checked.
+        // A transfer starts at offset 0, so verify the whole blob at that point.
         let mut there = if from == 0 { self.open(file)? } else { File::open(self.path(file.hash)).ok()? };
         there.seek(SeekFrom::Start(from)).ok()?;
         let mut piece = Vec::new();
@@ -75,7 +75,7 @@ impl KeptStore {
         Some(piece)
     }
 
-    /// Begins a file that arrives.
+    /// Starts writing a new blob to a temporary file.
     pub async fn begin(&self, file: KeptFile) -> Result<Arriving, StoreError> {
         let store = self.clone();
         let begun = tokio::task::spawn_blocking(move || store.create(file)).await;
@@ -100,7 +100,7 @@ impl KeptStore {
         }
         let path = self.directory.join(format!("{}.{:016x}.part", file.hash, rand::random::<u64>()));
         let part = File::create_new(&path).map_err(error)?;
-        // Other files arrive at the same time, and must not count on this room. Some disks cannot set it aside.
+        // Preallocate, so that concurrent uploads see this space as used. Not all file systems support it.
         let _ = fallocate(&part, FallocateFlags::KEEP_SIZE, 0, file.bytes.max(1));
         Ok((path, part))
     }
@@ -110,7 +110,7 @@ impl KeptStore {
     }
 }
 
-/// A file that arrives.
+/// Writes an incoming blob and verifies its size and hash.
 pub struct Arriving {
     store: KeptStore,
     announced: KeptFile,
@@ -120,18 +120,18 @@ pub struct Arriving {
     bytes: u64,
 }
 
-/// An unfinished file, which is deleted when this is dropped.
+/// Deletes a temporary file on drop.
 struct Part(PathBuf);
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // A finished file has its own name by now.
+        // No effect on a completed blob, which has already been renamed.
         let _ = fs::remove_file(&self.0);
     }
 }
 
 impl Arriving {
-    /// Adds the next piece.
+    /// Appends a chunk.
     pub async fn add(&mut self, piece: &[u8]) -> Result<(), StoreError> {
         self.bytes += piece.len() as u64;
         if self.bytes > self.announced.bytes {
@@ -141,7 +141,7 @@ impl Arriving {
         self.to.write_all(piece).await.map_err(|source| self.store.disk_error(source))
     }
 
-    /// Checks the file and gives it its name. When this returns, it survives a power cut.
+    /// Verifies the blob and renames it into place. The blob is durable when this returns.
     pub async fn finish(mut self) -> Result<(), StoreError> {
         if self.bytes != self.announced.bytes || self.hasher.finalize() != self.announced.hash.0 {
             return Err(StoreError::OtherFile);

@@ -1,4 +1,4 @@
-//! Links that are cut, slow or lossy: what a caller notices of them, and what it must not notice.
+//! Tests for how cut, slow and lossy links appear to callers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const SHORT: Duration = Duration::from_millis(100);
 const TWO: NodeId = NodeId(2);
 
-/// The credentials of a node; all nodes of this file have one authority.
+/// Returns the TLS configuration for a node. All nodes in this file share one CA.
 fn tls(node: u16) -> NodeTls {
     static AUTHORITY: OnceLock<Authority> = OnceLock::new();
     tls_of(AUTHORITY.get_or_init(authority), node)
@@ -36,7 +36,7 @@ fn member(node: u16) -> MemberId {
     MemberId { node: NodeId(node), incarnation: Incarnation(1) }
 }
 
-/// Node 2, which gives Raft's requests back as they are, and counts its connections.
+/// A fake node 2 that echoes Raft requests and counts handshakes.
 struct Echo {
     address: SocketAddr,
     greeted: Arc<AtomicUsize>,
@@ -58,7 +58,7 @@ async fn echo() -> Echo {
             let (stream, _) = socket.accept().await.unwrap();
             let counter = counter.clone();
             connections.spawn(async move {
-                // A probe says nothing.
+                // Probes close the connection without sending data.
                 let Ok(Some(Accepted { stream, .. })) = tls(2).accept(stream).await else { return };
                 let (reader, mut writer) = tokio::io::split(stream);
                 let mut reader = FrameReader::new(reader);
@@ -81,7 +81,7 @@ async fn echo() -> Echo {
     Echo { address, greeted, _tasks: tasks }
 }
 
-/// Node 1's links to node 2 at that address, with these faults from the beginning.
+/// Opens node 1's connections to node 2 at `address`, with `faults` active from the start.
 fn links(address: SocketAddr, faults: &[LinkFault]) -> (Links, Faults) {
     let handle = Faults::new([TWO], 7);
     handle.replace(faults).unwrap();
@@ -100,15 +100,15 @@ fn cuts() -> [LinkFault; 3] {
     ]
 }
 
-/// A request over a link that is cut in either direction is neither answered nor refused: it times out. When the link is healed, nobody
-/// keeps waiting for a lost answer: the connection ends, and the next one works.
+/// A request over a link cut in either direction times out instead of being rejected. On heal, pending requests fail
+/// because the connection is closed, and the next connection works.
 #[tokio::test]
 async fn a_request_over_a_cut_link_times_out_or_fails_when_the_link_is_healed() {
     let echo = echo().await;
     let (links, faults) = links(echo.address, &[]);
     let ask = async |limit| links.raft(member(2), Lane::Append, vec![1], limit).await;
     assert_eq!(ask(DEADLINE).await.unwrap(), [1]);
-    // Wait for all connections that are kept open, this one among them.
+    // Wait for all eagerly opened connections, including this one.
     let all_greeted = async {
         while echo.greeted.load(Ordering::Relaxed) < 5 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -130,7 +130,7 @@ async fn a_request_over_a_cut_link_times_out_or_fails_when_the_link_is_healed() 
     }
 }
 
-/// Over a cut link no connection can be opened, and no quick refusal shows that a peer is absent.
+/// No connection can be opened over a cut link, and no fast failure reveals that the peer is down.
 #[tokio::test]
 async fn over_a_cut_link_every_call_times_out() {
     let vacant = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -145,7 +145,7 @@ async fn over_a_cut_link_every_call_times_out() {
     assert_eq!(echo.greeted.load(Ordering::Relaxed), 0);
 }
 
-/// Over a cut link a probe finds silence: neither life nor refusal.
+/// The outcome is the same whether or not the peer is listening.
 #[tokio::test]
 async fn over_a_cut_link_a_probe_finds_silence() {
     let vacant = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -163,7 +163,7 @@ async fn over_a_cut_link_a_probe_finds_silence() {
     }
 }
 
-/// A delay makes requests late, but does not limit their number: many are under way together.
+/// A delay adds latency but does not limit the number of concurrent requests.
 #[tokio::test]
 async fn a_delayed_request_arrives_late_and_holds_up_no_other() {
     let echo = echo().await;
@@ -180,7 +180,8 @@ async fn a_delayed_request_arrives_late_and_holds_up_no_other() {
     assert!((Duration::from_millis(150)..Duration::from_secs(3)).contains(&took), "{took:?}");
 }
 
-/// A lost request or answer is sent again and arrives late, whatever its time limit. Only heartbeats are lost for good.
+/// A lost request or response is retransmitted and arrives late, regardless of its timeout. Only heartbeats are dropped
+/// permanently.
 #[tokio::test]
 async fn over_a_lossy_link_every_request_is_answered() {
     let echo = echo().await;
@@ -196,7 +197,7 @@ async fn over_a_lossy_link_every_request_is_answered() {
     assert!((600..800).contains(&passed) && outlet.delayed.is_empty(), "{passed}");
 }
 
-/// If a link loses everything, a request is not answered, and its sender learns that only from the timeout.
+/// At 100% loss, the timeout is the sender's only signal.
 #[tokio::test]
 async fn a_lost_request_times_out() {
     let echo = echo().await;
@@ -207,7 +208,7 @@ async fn a_lost_request_times_out() {
     assert_eq!(links.raft(member(2), Lane::Append, vec![1], DEADLINE).await.unwrap(), [1]);
 }
 
-/// Whatever the jitter, frames keep their order, also when the delay ends. Frames that are under way when the link is cut are lost.
+/// Frames stay in order despite jitter, even when the delay is removed. Frames in flight when the link is cut are lost.
 #[tokio::test]
 async fn frames_keep_their_order_and_a_cut_drops_delayed_ones() {
     let faults = Faults::new([TWO], 7);
@@ -230,7 +231,7 @@ async fn frames_keep_their_order_and_a_cut_drops_delayed_ones() {
     assert!(tokio::time::timeout(Duration::from_millis(50), outlet.due()).await.is_err());
 }
 
-/// The delayed frames of a connection are limited in number and in bytes.
+/// The delay queue is bounded by both frame count and total size.
 #[tokio::test]
 async fn delayed_frames_are_bounded() {
     let faults = Faults::new([TWO], 7);

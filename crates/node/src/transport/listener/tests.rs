@@ -1,4 +1,5 @@
-//! A stranger, a misconfigured peer or a slow caller costs one connection, one line in the log and bounded memory.
+//! Listener tests. An unauthenticated, misconfigured or slow peer should cost only one connection, one log line and
+//! bounded memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +27,12 @@ use crate::transport::tls::{HandshakeError, TlsFault};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Reports to the test what has arrived.
+/// A handler that forwards inbound events to the test.
 struct EventRecorder(mpsc::UnboundedSender<String>);
 
 impl EventRecorder {
     fn record(&self, what: String) {
-        // The test may have ended.
+        // The test may already have finished.
         let _ = self.0.send(what);
     }
 }
@@ -70,7 +71,7 @@ struct Served {
     address: SocketAddr,
     faults: Faults,
     membership: watch::Sender<Membership>,
-    /// Makes the certificates of the nodes that call.
+    /// The CA that issues certificates for the connecting nodes.
     authority: Authority,
     events: mpsc::UnboundedReceiver<String>,
     _task: tokio::task::JoinSet<()>,
@@ -93,7 +94,7 @@ async fn serve_node_1(connections: usize) -> Served {
     serve_within(DEADLINE, connections).await
 }
 
-/// Serves node 1. Callers must say who they are within `greeting_timeout`.
+/// Starts a listener for node 1 with the given handshake timeout.
 async fn serve_within(greeting_timeout: Duration, connections: usize) -> Served {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -128,7 +129,7 @@ impl Served {
 }
 
 impl Served {
-    /// Connects as node 2 with TLS, and sends these bytes.
+    /// Opens a TLS connection as node 2 and sends `bytes`.
     async fn secured(&self, bytes: &[u8]) -> PeerStream {
         let stream = TcpStream::connect(self.address).await.unwrap();
         let mut stream = tls_of(&self.authority, 2).connect(NodeId(1), stream).await.unwrap();
@@ -147,7 +148,7 @@ impl Served {
         stream
     }
 
-    /// Dials node `to` with these credentials, and claims to be node `from`.
+    /// Dials node `to` with the given credentials, claiming to be node `from`.
     async fn dial(&self, tls: &NodeTls, from: u16, to: u16) -> Result<Connection, DialError> {
         self.dial_as(tls, member(from), to, None, Purpose::Control).await
     }
@@ -169,8 +170,8 @@ impl Served {
     }
 }
 
-/// Returns what arrives within a moment in which nothing should. It waits many times briefly, not once: so the node gets its turn even if
-/// each wait ends late.
+/// Polls `next` for a short period, to check that nothing arrives. Many short waits are used instead of one long one,
+/// so that the listener gets scheduled even if timers fire late.
 async fn nothing_of<T>(mut next: impl AsyncFnMut() -> T) -> Option<T> {
     for _ in 0..20 {
         if let Ok(came) = tokio::time::timeout(Duration::from_millis(5), next()).await {
@@ -180,11 +181,11 @@ async fn nothing_of<T>(mut next: impl AsyncFnMut() -> T) -> Option<T> {
     None
 }
 
-/// Everything that the node answers until it closes the connection.
+/// Reads until the listener closes the connection.
 async fn until_closed(mut stream: impl AsyncRead + Unpin) -> Vec<u8> {
     let mut answer = Vec::new();
     let read = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut answer)).await.expect("the node closes it");
-    // A reset is a close, too.
+    // A reset also counts as closed.
     let _ = read;
     answer
 }
@@ -252,7 +253,7 @@ async fn a_silent_or_very_slow_caller_is_disconnected_at_the_deadline() {
     let mut dripping = TcpStream::connect(served.address).await.unwrap();
     let (mut reader, mut writer) = dripping.split();
     let drip = async {
-        // The beginning of a TLS handshake, and no more than that.
+        // Trickle the start of a TLS handshake without ever completing it.
         for byte in [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3].into_iter().cycle() {
             if writer.write_all(&[byte]).await.is_err() {
                 return;
@@ -271,11 +272,11 @@ async fn a_silent_or_very_slow_caller_is_disconnected_at_the_deadline() {
 #[tokio::test]
 async fn a_frame_is_refused_for_its_announced_length_alone() {
     let served = serve_node_1(8).await;
-    // In the greeting the limit is small ...
+    // The limit is small during the handshake.
     let mut greeting = frame::preamble(Level::OLDEST).to_vec();
     greeting.extend(1000u32.to_be_bytes());
     assert_eq!(until_closed(served.secured(&greeting).await).await, b"");
-    // ... and afterwards it is 1 MiB; none of the announced bytes is ever sent.
+    // After the handshake the limit is 1 MiB. The announced payload is never sent.
     let mut stream = served.greeted(Purpose::Control).await;
     stream.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
     stream.flush().await.unwrap();
@@ -294,7 +295,7 @@ async fn malformed_and_misplaced_messages_end_the_connection() {
         (Purpose::Control, heartbeat(2, 1)),
         (Purpose::Raft(Lane::Vote), heartbeat(2, 1)),
         (Purpose::Heartbeat, NodeFrame::Raft { id: 1, request: Opaque(vec![1]) }),
-        // In the name of somebody else.
+        // A heartbeat that impersonates another node.
         (Purpose::Heartbeat, heartbeat(3, 1)),
     ] {
         let mut stream = served.greeted(purpose).await;
@@ -313,13 +314,13 @@ async fn a_refused_caller_is_told_why() {
     };
     assert_eq!(call(9, 9).await, Refusal::UnknownNode { here: NodeId(1), caller: NodeId(9) });
     assert_eq!(call(1, 1).await, Refusal::SameNode { node: NodeId(1) });
-    // With the certificate of another node of the same cluster.
+    // Use the certificate of another node in the same cluster.
     assert_eq!(call(3, 2).await, Refusal::NotCertified { claimed: NodeId(3), certified: NodeId(2) });
 }
 
-/// Once there is a membership, only members are let in. A removed node is told that it was removed, and its open connection ends. A call
-/// for another incarnation than this node's is refused. The connections for Raft and `Purpose::Admission` are open to all nodes of the
-/// cluster that were not removed.
+/// A removed node is notified of its removal and its open connection is closed. Connections addressed to another
+/// incarnation are rejected. Raft and `Purpose::Admission` connections are accepted from any node of the cluster that
+/// has not been removed.
 #[tokio::test]
 async fn only_members_are_let_in_once_there_is_a_membership() {
     let served = serve_node_1(16).await;
@@ -357,8 +358,7 @@ async fn only_members_are_let_in_once_there_is_a_membership() {
     assert_eq!(call(member(2), None, Purpose::Admission).await.unwrap().introduction, introduction());
 }
 
-/// Returns the fault with which dialling fails, whether the dialler has found it in the listener's certificate or the listener in the
-/// dialler's.
+/// Dials and returns the TLS fault, regardless of which side rejected the other's certificate.
 async fn fault_of(served: &Served, tls: &NodeTls, to: u16) -> TlsFault {
     match served.dial(tls, 2, to).await {
         Err(error @ DialError::Wire { .. }) => {
@@ -370,7 +370,7 @@ async fn fault_of(served: &Served, tls: &NodeTls, to: u16) -> TlsFault {
     }
 }
 
-/// The dialler accepts nobody but the node that it wants to reach.
+/// The dialer accepts only the node it intended to reach.
 #[tokio::test]
 async fn the_dialler_recognises_another_node_and_another_cluster() {
     let served = serve_node_1(8).await;
@@ -390,7 +390,7 @@ async fn an_expired_and_a_future_certificate_are_refused_on_both_sides() {
     assert!(matches!(fault_of(&served, &future, 1).await, TlsFault::RefusesUs(_)));
 }
 
-/// The faults that the listener itself reports. An honest dialler would give up before some of them.
+/// Uses a client that skips verification, because a real dialer would abort before triggering some of these errors.
 #[tokio::test]
 async fn the_listener_reports_what_is_wrong_with_a_certificate() {
     let (ours, other) = (authority(), authority());
@@ -413,7 +413,7 @@ async fn the_listener_reports_what_is_wrong_with_a_certificate() {
     }
 }
 
-/// Lets a client connect that accepts any certificate, and returns the fault that the listener finds.
+/// Connects a client that skips server verification and returns the fault that the listener reports.
 async fn fault_found_by_listener(tls: &NodeTls, shown: Option<(String, String)>) -> TlsFault {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -432,7 +432,7 @@ async fn fault_found_by_listener(tls: &NodeTls, shown: Option<(String, String)>)
     fault
 }
 
-/// TLS settings of a client that accepts any server.
+/// Builds a client configuration that accepts any server certificate.
 fn credulous(shown: Option<(String, String)>) -> rustls::ClientConfig {
     #[derive(Debug)]
     struct Anybody;
@@ -485,7 +485,7 @@ fn credulous(shown: Option<(String, String)>) -> rustls::ClientConfig {
     }
 }
 
-/// How a man in the middle changes the bytes that a node sends.
+/// How the proxy tampers with the client's data.
 #[derive(Clone, Copy, Debug)]
 enum Tampering {
     Nothing,
@@ -493,8 +493,8 @@ enum Tampering {
     SendsThemTwice,
 }
 
-/// Connects node 2 through a man in the middle. He leaves the greeting alone, and does `what` to one piece of data when the returned sender
-/// tells him to.
+/// Connects as node 2 through a man-in-the-middle proxy. The proxy passes the handshake through unchanged and tampers
+/// with one chunk after the returned sender fires.
 async fn through_man_in_the_middle(served: &Served, what: Tampering) -> (Connection, oneshot::Sender<()>) {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, behind) = (socket.local_addr().unwrap(), served.address);
@@ -535,7 +535,8 @@ async fn through_man_in_the_middle(served: &Served, what: Tampering) -> (Connect
     (connection, begin)
 }
 
-/// TLS detects altered and replayed frames: the connection ends, and such a frame is not delivered, or not twice.
+/// TLS detects tampering and replay and closes the connection. A modified frame is never delivered, and a replayed one
+/// at most once.
 #[tokio::test]
 async fn altered_and_replayed_bytes_end_the_connection() {
     for (what, expected) in [
@@ -555,14 +556,14 @@ async fn altered_and_replayed_bytes_end_the_connection() {
         beat(2).await;
         let mut heard = served.next_event().await;
         if matches!(what, Tampering::SendsThemTwice) && heard == "heartbeat 2" {
-            // The first of the two may have been read before the second came.
+            // The original may have been delivered before the replay arrived.
             heard = served.next_event().await;
         }
         assert_eq!(heard, expected, "{what:?}");
     }
 }
 
-/// A later connection of the same caller resumes the TLS session, and still counts as the same node.
+/// A connection that resumes a TLS session is still bound to the original certificate's node.
 #[tokio::test]
 async fn a_resumed_session_still_belongs_to_its_node() {
     let served = serve_node_1(8).await;
@@ -609,7 +610,7 @@ async fn connections_are_bounded_and_a_free_place_is_used() {
     tokio::time::timeout(DEADLINE, third).await.expect("its turn comes");
 }
 
-/// A peer that opens connections and sends nothing on them must not take up all of them.
+/// A peer that opens many idle connections must not exhaust the connection limit.
 #[tokio::test]
 async fn a_newer_connection_of_a_peer_ends_the_older_one() {
     let served = serve_node_1(3).await;
@@ -657,7 +658,7 @@ fn cut(cut_in: bool, cut_out: bool) -> [LinkFault; 1] {
     [LinkFault { cut_in, cut_out, ..LinkFault::none(NodeId(2)) }]
 }
 
-/// A frame from a peer whose inbound link is cut is read and dropped; the connection stays open and serves again when healed.
+/// With the inbound link cut, frames are read and dropped. The connection stays open and works again after healing.
 #[tokio::test]
 async fn over_a_cut_link_frames_are_dropped_and_the_connection_stays() {
     let mut served = serve_node_1(8).await;
@@ -673,7 +674,7 @@ async fn over_a_cut_link_frames_are_dropped_and_the_connection_stays() {
     assert_eq!(served.next_event().await, "heartbeat 3");
 }
 
-/// Nothing leaves over a link whose outbound way is cut, not even the answer to a question that arrived.
+/// With the outbound link cut, no response is sent even if the request arrived.
 #[tokio::test]
 async fn over_a_cut_link_no_question_is_answered() {
     let served = serve_node_1(8).await;
@@ -692,7 +693,7 @@ async fn over_a_cut_link_no_question_is_answered() {
     }
 }
 
-/// A new connection of a cut peer is left silent, the end of an old one is not seen, and other peers notice nothing.
+/// New connections from a partitioned peer time out and its disconnects are not reported. Other peers are unaffected.
 #[tokio::test]
 async fn over_a_cut_link_connections_neither_begin_nor_end() {
     let mut served = serve_node_1(8).await;
@@ -714,7 +715,7 @@ async fn over_a_cut_link_connections_neither_begin_nor_end() {
     assert_eq!(served.next_event().await, "closed 2");
 }
 
-/// A session that both sides remember does not outlive the certificate with which it began.
+/// A cached TLS session does not outlive the certificate that established it.
 #[tokio::test]
 async fn a_session_cannot_be_resumed_after_the_certificate_has_expired() {
     let served = serve_node_1(8).await;

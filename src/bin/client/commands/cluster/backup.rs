@@ -1,4 +1,4 @@
-//! `client backup`: saves all data of the cluster to a file.
+//! `client backup`: saves the cluster state to a file.
 
 use std::path::PathBuf;
 
@@ -24,12 +24,12 @@ The users, their rights and view counts, and the keys and values, as they are wh
 `cloud-node restore` reads it. The cluster's secrets are not in it: keep a copy of data/cluster, or of what `cloud-node init` made, as \
 well. Needs the admin token.")]
 pub struct Arguments {
-    /// The file to write, or - for stdout
+    /// Output file, or - for stdout
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     #[command(flatten)]
     pub force: Force,
-    /// Form of what is said of it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -51,7 +51,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     }
     let mut download = target.open(None)?.backup().await?;
     let mut draft = sink.open_private()?;
-    // `indicatif` shows no bar without a terminal.
+    // `indicatif` hides the bar if stderr is not a terminal.
     let style = ProgressStyle::with_template("{bytes}  {elapsed}").unwrap_or(ProgressStyle::default_spinner());
     let progress = ProgressBar::no_length().with_style(style);
     while let Some(piece) = download.next().await? {

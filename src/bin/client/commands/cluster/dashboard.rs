@@ -1,4 +1,4 @@
-//! `client dashboard`: the live page of a running cluster, or of a recorded run.
+//! `client dashboard`: serves the live page for a running cluster or a recorded run.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,13 +24,13 @@ Examples:
 The page is served on this machine alone, to whoever has the printed address, until Ctrl-C. While none is open, the nodes are left alone. \
 Exit code 6 if the recorded run is damaged.")]
 pub struct Arguments {
-    /// The directory of a recorded run, instead of a running cluster
+    /// Directory of a recorded run to replay instead of showing a running cluster
     #[arg(value_name = "RUN")]
     pub run: Option<PathBuf>,
-    /// With buttons that make nodes and links fail
+    /// Enable buttons that inject node and link faults
     #[arg(long, conflicts_with = "run")]
     pub control: bool,
-    /// Where the page is served; if taken, on the next free port
+    /// Port to listen on (the next free port is used if it is taken)
     #[arg(long, value_name = "PORT", default_value_t = dashboard::PORT)]
     pub port: u16,
 }
@@ -63,7 +63,8 @@ fn read(run: &Path) -> Result<Recorded, CommandError> {
     })
 }
 
-/// Returns a function that kills nodes through their runner, if one runs here. `None` with `--nodes`: those nodes may not be the runner's.
+/// Returns a callback that kills nodes through the local runner, if there is one. Returns `None` with `--nodes`, since
+/// the runner may not manage those nodes.
 async fn killer(target: &TargetArguments) -> Option<Kill> {
     if !target.nodes.is_empty() {
         return None;

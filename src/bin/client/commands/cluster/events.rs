@@ -1,4 +1,4 @@
-//! `client events` and `client explain-election`: what happened, and why this node leads.
+//! `client events` and `client explain-election`: the event history and election details.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ Examples:
   client events --follow          and what happens next, until Ctrl-C
   client events -o json | jq 'select(.kind == \"elected\")'")]
 pub struct EventsArguments {
-    /// Go on until Ctrl-C
+    /// Stream new events until Ctrl-C
     #[arg(short, long)]
     pub follow: bool,
-    /// Only of this node
+    /// Show only this node's events
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
-    /// Form of the result; JSON has one event on each line
+    /// Output format (JSON prints one event per line)
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -41,9 +41,9 @@ Examples:
 
 The cluster remembers its last 64 elections. Exit code 3 if it does not remember that term.")]
 pub struct ExplainArguments {
-    /// The term [default: the latest]
+    /// Election term [default: latest]
     pub term: Option<u64>,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -103,7 +103,7 @@ pub async fn explain(arguments: &ExplainArguments, target: &TargetArguments) -> 
         return print_line(&json_line(result)?);
     }
     print_line(result.to_string().trim_end())?;
-    // The winner remembers when it was, unless it has been restarted since.
+    // The time comes from the winner's event history, which is lost on restart.
     let events = Observer::new(cluster).look().await.events;
     let is_it =
         |event: &&Event| matches!(&event.what, EventKind::Elected(won) if won.coordinator == result.coordinator);

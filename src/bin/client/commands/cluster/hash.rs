@@ -1,4 +1,4 @@
-//! `client hash` and `client leader`: whether all replicas are equal, and who leads.
+//! `client hash` and `client leader`: compare replica state hashes and show the coordinator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,10 +23,10 @@ Asks every node for a hash of everything that it has applied, until all that ans
 from the majority gets none, and has a second to come back. Exit code 0 if the hashes are equal, 6 if they are not, 4 if they cannot be \
 compared: fewer than two nodes answer, or one stays behind.")]
 pub struct HashArguments {
-    /// How long to wait until all have applied the same entries
+    /// Maximum time to wait for all nodes to apply the same entries
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = duration)]
     pub timeout: Duration,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -37,7 +37,7 @@ Examples:
   client leader
   client leader -o json")]
 pub struct LeaderArguments {
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -54,7 +54,7 @@ struct Row {
     address: String,
     commit: Option<u64>,
     hash: Option<String>,
-    /// Why the node does not answer, or why it receives no new entries.
+    /// Why the node is unreachable or not receiving new entries.
     problem: Option<String>,
 }
 
@@ -73,10 +73,11 @@ impl Row {
     }
 }
 
-/// How long to wait for a node without a quorum: it may just have come back, and will catch up.
+/// How long to wait for a node without quorum, which may have just reconnected.
 const CUT_OFF_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Whether all connected nodes have applied the same entries. After [`CUT_OFF_PATIENCE`] nodes without a quorum no longer count.
+/// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
+/// [`CUT_OFF_PATIENCE`].
 fn have_caught_up(rows: &[Row], waited: Duration) -> bool {
     let is_cut_off = |row: &Row| row.commit.is_some() && row.problem.is_some();
     let mut commits = rows.iter().filter(|row| row.problem.is_none()).map(|row| row.commit);
@@ -146,13 +147,13 @@ fn who_is_behind(rows: &[Row]) -> String {
     format!("{}: `client status` shows more", behind.collect::<Vec<_>>().join(", "))
 }
 
-/// What the hashes say of the replicas.
+/// The result of comparing replica hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Equal,
-    /// Two nodes have applied the same entries and have different states.
+    /// Two nodes applied the same entries but reached different states.
     Different,
-    /// Nodes with the same entries are equal, but not all have the same entries yet.
+    /// No divergence was found, but some nodes have not applied all entries yet.
     Behind,
     TooFew,
 }
@@ -181,7 +182,7 @@ impl Verdict {
         }
     }
 
-    /// The line below the table. [`Verdict::TooFew`] has none: the error says it.
+    /// The summary line below the table. [`Verdict::TooFew`] is reported only as an error.
     const fn in_words(self) -> Option<&'static str> {
         match self {
             Verdict::Equal => Some("equal"),
@@ -204,7 +205,7 @@ pub async fn leader(arguments: &LeaderArguments, target: &TargetArguments) -> Re
 mod tests {
     use super::*;
 
-    /// A node that was cut off has a second to catch up; a dead one is not waited for.
+    /// A partitioned node gets one second to catch up. An unreachable node is not awaited.
     #[test]
     fn a_reconnected_node_gets_time_to_catch_up() {
         let row = |commit: Option<u64>, problem: Option<&str>| Row {
@@ -219,7 +220,7 @@ mod tests {
         assert!(!have_caught_up(&[row(Some(5), None), row(Some(4), None)], CUT_OFF_PATIENCE));
     }
 
-    /// Only replicas that have applied the same entries can be "not equal"; one that is behind is no damage.
+    /// A lagging replica does not count as divergence.
     #[test]
     fn only_replicas_with_the_same_entries_are_compared() {
         let verdict = |nodes: &[Option<(u64, &str)>]| {

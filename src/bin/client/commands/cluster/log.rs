@@ -1,4 +1,4 @@
-//! `client log`: what the cluster has agreed on, entry by entry.
+//! `client log`: prints the most recent entries of the replicated log.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::log_tail::ENTRIES_LIMIT;
@@ -22,16 +22,16 @@ Every node has the same log: what is written there is done by all, in this order
 had alone when it was cut off is gone once the links are healed. Who opened or shares which picture is not shown. \
 `cloud-node log data/node-1` reads the files of a node that does not run.")]
 pub struct Arguments {
-    /// How many entries
+    /// Number of entries to show
     #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = whole(1..=ENTRIES_LIMIT))]
     last: usize,
-    /// Also entries that only carry the time
+    /// Include entries that only advance the clock
     #[arg(long)]
     all: bool,
-    /// Ask only this node
+    /// Query only this node
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }

@@ -1,4 +1,4 @@
-//! `client members`: shows the members of the cluster, and changes them while it runs.
+//! `client members`: lists cluster members and changes the membership online.
 
 use std::time::Duration;
 
@@ -37,20 +37,21 @@ now, with the reason; 3 if there is no such node; 4 without a quorum."
 pub struct Arguments {
     #[command(subcommand)]
     pub change: Option<Command>,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, global = true)]
     pub output: Format,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Take a new node in
+    /// Add a member to the cluster
     Add(NewMember),
-    /// Put another disk or machine in the place of a node, running or dead; or tell that it has moved with its disk
+    /// Replace a running or failed node with a new disk or machine, or update the address of a node that moved with its
+    /// disk
     Replace(NewMember),
-    /// Let a node go
+    /// Remove a member from the cluster
     Remove {
-        /// Which node
+        /// Node ID
         #[arg(value_name = "NODE")]
         node: NodeId,
     },
@@ -58,21 +59,21 @@ pub enum Command {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct NewMember {
-    /// Which node
+    /// Node ID
     #[arg(value_name = "NODE")]
     pub node: NodeId,
-    /// Where it answers people and programs
+    /// Address for client traffic
     #[arg(value_name = "HOST:PORT")]
     pub address: Address,
-    /// Where it answers other nodes [default: the same, port + 1000]
+    /// Address for peer traffic [default: same host, port + 1000]
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Option<Address>,
-    /// How long it may take to catch up with the log; after that it stays a learner
+    /// Timeout for catching up with the log; after it, the node remains a learner
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = waiting_time)]
     pub wait: Duration,
 }
 
-/// Parses the time for a change. A leader accepts at most an hour.
+/// Parses `--wait`. The leader accepts at most one hour.
 fn waiting_time(text: &str) -> Result<Duration, String> {
     let time = duration(text)?;
     let longest = Duration::from_millis(LONGEST_WAIT_MS);
@@ -86,7 +87,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     };
     let request = request(command);
     let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
-    // One slack is for the change itself, the other to find the leader.
+    // Add the slack twice: once for the change itself and once for leader discovery.
     let cluster = target.open(Some(wait + 2 * CHANGE_SLACK))?;
     let changed = tokio::select! {
         changed = cluster.change_members(&request) => changed?,
@@ -116,7 +117,7 @@ fn request(command: &Command) -> ChangeRequest {
     }
 }
 
-/// Prints from time to time how many entries the new member has.
+/// Periodically prints the new member's replication progress.
 async fn print_progress(cluster: &Cluster, node: NodeId) -> std::convert::Infallible {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -156,7 +157,7 @@ fn show(members: &Members, format: Format) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Says how long ago a moment was, as in "5 min ago".
+/// Formats the time elapsed since `since_ms`, e.g. "5 min ago".
 fn age(now_ms: u64, since_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(since_ms) / 1000;
     match seconds {

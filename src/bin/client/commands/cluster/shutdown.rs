@@ -1,4 +1,4 @@
-//! `client shutdown` and `client restart`: put a node on standby, and let it take part again.
+//! `client shutdown` and `client restart`: put a node on standby and bring it back.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::count;
@@ -21,13 +21,13 @@ Examples:
 The node hands over if it coordinates, finishes its jobs, and stands by: its process lives, and it takes part in nothing. To end the \
 process, use `cloud-node down 2`.")]
 pub struct ShutdownArguments {
-    /// A node's number, or `coordinator`
+    /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
     pub node: FailTarget,
-    /// Also if no majority is left, so that nothing can be written
+    /// Proceed even if the cluster loses quorum and can no longer accept writes
     #[arg(short, long)]
     pub yes: bool,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -39,10 +39,10 @@ Examples:
 
 It catches up with the others, and is Active then. `cloud-node restart 2` ends the process and starts another one.")]
 pub struct RestartArguments {
-    /// The node's number
+    /// Node ID
     #[arg(value_name = "NODE")]
     pub node: FailTarget,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -63,7 +63,7 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -
         );
         return Err(CommandError::new(Exit::Failed, text));
     }
-    // Without a majority there is no coordinator, even if a node still believes for a moment that it is one.
+    // Without a quorum there is no coordinator, even if a node briefly still reports itself as one.
     let coordinator = if left.are_enough() { cluster.coordinator_other_than(node).await.ok() } else { None };
     if arguments.output == Format::Json {
         return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
@@ -103,7 +103,7 @@ fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
     }
 }
 
-/// Asks before the cluster loses its majority.
+/// Prompts for confirmation before a shutdown that would break quorum.
 async fn confirm_loss_of_majority(node: NodeId, left: &VotersLeft) -> Result<(), CommandError> {
     let nodes = count(left.taking_part.len() as u64, "node", "nodes");
     let loss = format!(

@@ -1,4 +1,4 @@
-//! `client status`: shows all nodes, also those that do not answer.
+//! `client status`: shows the state of all nodes, including unreachable ones.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::support::exit::CommandError;
 use crate::support::output::{Format, Room, fitting, json_line, new_table, print_line};
 use crate::support::target::TargetArguments;
 
-/// Clears the terminal and goes to its upper left corner.
+/// ANSI sequence that clears the screen and moves the cursor to the top left.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
 #[derive(Clone, Debug, clap::Args)]
@@ -27,13 +27,13 @@ Examples:
 LAG is how many committed entries a node has not applied yet. For a node that does not answer, state, load and LAST SEEN are what the \
 others last heard of it. Links that are cut, slow or lossy stand below the table. Exit code 4 if no node answers.")]
 pub struct Arguments {
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
-    /// Again and again, until Ctrl-C
+    /// Refresh continuously until Ctrl-C
     #[arg(short, long)]
     pub watch: bool,
-    /// Time between two looks
+    /// Refresh interval
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration, requires = "watch")]
     pub every: Duration,
 }
@@ -43,7 +43,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     loop {
         let mut overview = Overview::of(&cluster.status().await);
         if overview.names_a_silent_coordinator() {
-            // The coordinator did not answer. During that timeout the other nodes may have elected a new one.
+            // The coordinator timed out. The other nodes may have elected a new one in the meantime.
             overview = Overview::of(&cluster.status().await);
         }
         if arguments.output == Format::Table
@@ -68,7 +68,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     }
 }
 
-/// Returns the table with the messages below it. It is at most `width` wide, if that is possible.
+/// Renders the heading, table and footer, fitting the table to `width` if possible.
 fn text(overview: &Overview, width: Option<u16>) -> String {
     let table = |room| {
         let mut table = new_table();
@@ -107,7 +107,6 @@ fn text(overview: &Overview, width: Option<u16>) -> String {
     format!("{}\n{table}{}", overview.heading(), below.collect::<String>())
 }
 
-/// One row of the table.
 fn cells(row: &NodeOverview, coordinator: Option<Leadership>, room: Room) -> Vec<Cell> {
     let dash = || "-".to_owned();
     let own = |value: fn(&NodeStatus) -> String| row.status.as_ref().map_or_else(dash, value);
@@ -123,7 +122,7 @@ fn cells(row: &NodeOverview, coordinator: Option<Leadership>, room: Room) -> Vec
     };
     let leads = row.node.is_some() && coordinator.map(|leadership| leadership.node) == row.node;
     let role = own(|status| status.role.to_string());
-    // If no node has a coordinator, the heading says so, and the rows need not.
+    // If no node has a coordinator, the heading already reports it.
     let alone_ms = row.status.as_ref().and_then(|status| status.without_quorum_ms).filter(|_| coordinator.is_some());
     let role = match (row.is_cut_off(coordinator), leads && row.answers, alone_ms, room) {
         (true, _, _, Room::Enough) => "cut off, commits nothing".to_owned(),

@@ -1,4 +1,4 @@
-//! `client upgrade`: shows how far the nodes are with a new release, and takes the final step, after which there is no way back.
+//! `client upgrade`: shows the progress of a rolling upgrade and finalizes it, which is irreversible.
 
 use image_cloud_base::protocol::cluster_version::Level;
 use image_cloud_client::observe::{Overview, Upgrade};
@@ -25,16 +25,16 @@ admin token."
 pub struct Arguments {
     #[command(subcommand)]
     pub step: Option<Step>,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, global = true)]
     pub output: Format,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Step {
-    /// Let the cluster work like the new release: the way back is a backup
+    /// Raise the cluster version to the new release; only a backup can undo this
     Finish {
-        /// Without a question
+        /// Skip the confirmation prompt
         #[arg(short, long)]
         yes: bool,
     },
@@ -51,7 +51,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     if upgrade.is_finished() {
         return show(&upgrade, arguments.output);
     }
-    // A leader of an older release does not know the call that finishes an upgrade, so check first.
+    // Check first: a leader running an older release does not support the request that finishes an upgrade.
     if let Some(why) = upgrade.why_not_yet() {
         return Err(CommandError::new(Exit::Failed, why));
     }
@@ -71,7 +71,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     Ok(())
 }
 
-/// If all nodes run an older release than this client, says that the upgrade has not begun.
+/// Returns a message if the upgrade has not started, i.e. all nodes run an older release than this client.
 fn not_begun(upgrade: &Upgrade) -> Option<String> {
     let (own, releases) = (Level::NEWEST, upgrade.releases());
     (upgrade.newest < own)

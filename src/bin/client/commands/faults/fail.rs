@@ -1,4 +1,4 @@
-//! `client fail`: make a node fail for a while.
+//! `client fail`: simulates a temporary node failure.
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ Examples:
 
 A failed node ignores all communication, keeps its connections open, and recovers by itself.")]
 pub struct Arguments {
-    /// A node's number, or `coordinator`
+    /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
     pub node: FailTarget,
-    /// How long, as in 5s, 500ms or 2m; at most 10m
+    /// Duration of the failure, e.g. 500ms, 5s or 2m (maximum 10m)
     #[arg(long = "for", value_name = "TIME", value_parser = failure_time)]
     pub duration: Duration,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
 
-/// Parses the length of a failure. Nodes accept 1 ms to 10 minutes.
+/// Parses a failure duration. Nodes accept 1 ms to 10 minutes.
 fn failure_time(text: &str) -> Result<Duration, String> {
     let time = duration(text)?;
     let limits = Duration::from_millis(1)..=FailCommand::LONGEST;

@@ -1,4 +1,4 @@
-//! `client heal`: make all links whole again.
+//! `client heal`: clears all simulated link faults.
 
 use crate::commands::faults::network_faults::{Faults, Present, names};
 use crate::support::exit::CommandError;
@@ -12,7 +12,7 @@ Examples:
 
 Takes every cut, delay and loss away, at every node that answers. Exit code 4 if one did not.")]
 pub struct Arguments {
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }

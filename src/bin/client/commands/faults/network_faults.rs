@@ -1,4 +1,4 @@
-//! What `partition`, `slow` and `heal` share: groups of nodes, the faults of all links, and the calls that set them at the nodes.
+//! Shared code for `partition`, `slow` and `heal`: parses node groups and applies link faults to nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +13,7 @@ use image_cloud_base::id::NodeId;
 pub use image_cloud_client::LinkFaults as Faults;
 use image_cloud_client::{ClientError, Cluster, NodeReport};
 
-/// Nodes in groups, as in `1,2/3`: at least two groups, each node in one.
+/// Two or more disjoint groups of nodes, e.g. `1,2/3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Groups(Vec<BTreeSet<NodeId>>);
 
@@ -51,7 +51,7 @@ impl fmt::Display for Groups {
 }
 
 impl Groups {
-    /// All nodes of all groups.
+    /// Returns the union of all groups.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.0.iter().flatten().copied().collect()
     }
@@ -60,7 +60,7 @@ impl Groups {
         self.0.len()
     }
 
-    /// Every pair of nodes of different groups, in the order of the groups.
+    /// Returns every pair of nodes from different groups, in group order.
     pub fn pairs(&self) -> Vec<(NodeId, NodeId)> {
         let mut pairs = Vec::new();
         for (position, group) in self.0.iter().enumerate() {
@@ -72,28 +72,28 @@ impl Groups {
     }
 }
 
-/// Joins the ids with commas.
+/// Formats node IDs as a comma-separated list.
 pub fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     nodes.into_iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The nodes as they were before the command changes their links.
+/// The cluster's current link faults and node reachability, loaded so that a command can modify and apply the faults.
 pub struct Present {
-    /// Each known node, with the reason why it cannot be called; `None` if it answers.
+    /// Known nodes, each with the reason it is unreachable, or `None` if it is reachable.
     nodes: BTreeMap<NodeId, Option<String>>,
-    /// The nodes that `client shutdown` has put on standby. Their links have no faults when they take part again.
+    /// Nodes put on standby by `client shutdown`. They have no link faults when they rejoin.
     standing_by: BTreeSet<NodeId>,
-    /// Addresses that did not answer, so that nobody knows which node is there.
+    /// Unreachable addresses whose node ID is unknown.
     unknown_addresses: Vec<String>,
-    /// The faults that are set now; the command changes them before [`Present::tell`].
+    /// The active faults. Commands modify them before calling [`Present::tell`].
     pub faults: Faults,
 }
 
 impl Present {
-    /// Asks all nodes for their status.
+    /// Queries the status of all nodes.
     ///
     /// # Errors
-    /// No node answers.
+    /// Fails if no node responds.
     pub async fn look(cluster: &Cluster) -> Result<Present, CommandError> {
         let reports = cluster.status().await;
         if reports.iter().all(|report| report.result.is_err()) {
@@ -128,15 +128,15 @@ impl Present {
         present
     }
 
-    /// All known nodes, whether they answer or not.
+    /// Returns all known nodes, including unreachable ones.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Checks that every one of these nodes is known.
+    /// Checks that all the given nodes are known.
     ///
     /// # Errors
-    /// Names the first unknown node (exit code 3).
+    /// Reports the first unknown node (exit code 3).
     pub fn check(&self, named: &BTreeSet<NodeId>) -> Result<(), CommandError> {
         let known = self.nodes();
         match named.difference(&known).next() {
@@ -145,11 +145,11 @@ impl Present {
         }
     }
 
-    /// Sends each of these nodes the faults of its links, all at once.
+    /// Sends each of `nodes` its link faults, concurrently.
     ///
     /// # Errors
-    /// Names the nodes that did not get their faults; all others did (exit code 4). `what` is the change that is partial then, as in
-    /// "the partition".
+    /// Lists the nodes that could not be updated (exit code 4); all others were updated. `what` names the partially
+    /// applied change, e.g. "the partition".
     pub async fn tell(&self, cluster: &Cluster, nodes: &BTreeSet<NodeId>, what: &str) -> Result<(), CommandError> {
         let tell = async |node: NodeId| match self.nodes.get(&node) {
             Some(Some(problem)) => Some(format!("node {node}: {problem}")),
@@ -171,7 +171,7 @@ impl Present {
         Err(CommandError::new(Exit::Unavailable, text))
     }
 
-    /// Says what was done. As JSON, prints the faults that each node has now, in the form of `client status`.
+    /// Prints `done`, or, in JSON format, each node's current faults as in `client status`.
     pub fn say(&self, done: &str, format: Format) -> Result<(), CommandError> {
         if format == Format::Json {
             let nodes: Vec<_> =

@@ -1,4 +1,4 @@
-//! `client partition`: cut links between nodes.
+//! `client partition`: simulates a network partition by cutting links between nodes.
 
 use crate::commands::faults::network_faults::{Groups, Present, names};
 use crate::support::exit::{CommandError, Exit};
@@ -19,16 +19,16 @@ every node. Every node must be in one group; with --only and --one-way, nodes th
 replaces the one before it; delays and losses of `client slow` stay. A node that is restarted has forgotten its cuts. Exit code 4 if a \
 node could not be told: the partition is partial then.")]
 pub struct Arguments {
-    /// Nodes in groups: commas within a group, a slash between two
+    /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
     pub groups: Groups,
-    /// Cut these links and leave the nodes that are not named alone
+    /// Cut only these links and leave unlisted nodes connected
     #[arg(long)]
     pub only: bool,
-    /// The same, and only what the first group sends to the second
+    /// Like --only, but drop only messages from the first group to the second
     #[arg(long)]
     pub one_way: bool,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }

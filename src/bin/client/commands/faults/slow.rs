@@ -1,4 +1,4 @@
-//! `client slow`: delay and lose messages between nodes.
+//! `client slow`: injects latency and message loss between nodes.
 
 use std::time::Duration;
 
@@ -27,19 +27,19 @@ ways; links within a group and cuts stay as they are. The last `slow` of a link 
 links are as before then."
 )]
 pub struct Arguments {
-    /// Nodes in groups: commas within a group, a slash between two
+    /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
     pub groups: Groups,
-    /// How much later each message arrives; at most 10s
+    /// Latency added to each message, up to 10s
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub delay: Option<Duration>,
-    /// By how much the delay varies, up and down; at most the delay
+    /// Maximum random deviation from the delay, up to the delay itself
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "delay")]
     pub jitter: Option<Duration>,
-    /// How many of the messages are lost, as in 5%
+    /// Percentage of messages to drop, e.g. 5%
     #[arg(long, value_name = "PERCENT", value_parser = percentage)]
     pub loss: Option<f64>,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }

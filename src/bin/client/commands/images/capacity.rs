@@ -1,4 +1,4 @@
-//! `client capacity`: how long a label a picture can carry.
+//! `client capacity`: shows the maximum label size for an image.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ The picture is a PNG, JPEG or WebP.")]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }

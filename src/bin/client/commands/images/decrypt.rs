@@ -1,4 +1,4 @@
-//! `client decrypt`: opens a locked picture on this machine, for a user who can read the cluster's key.
+//! `client decrypt`: unseals images locally with the cluster key.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,7 @@ next number.")]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// The cluster's key; old ones beside it open what they locked, retired ones do not
+    /// Cluster key file (old keys in the same directory are also used, but retired keys are not)
     #[arg(long, value_name = "PATH")]
     pub cluster_key: PathBuf,
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    // This also reads the old and retired keys, which are recorded beside the current one.
+    // Also loads the old and retired keys stored next to the current one.
     let ClusterKeys { current, old, retired } = secrets::read_cluster_keys(&arguments.cluster_key)?;
     let old = old.into_iter().map(|key| ClusterKey::new(key.0));
     let keys = KeyRing::new(ClusterKey::new(current.0), old, retired);
@@ -58,7 +58,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     ask(&pictures, open, |(_, line)| eprintln!("{line}")).await.summary("opened", "pictures")
 }
 
-/// The default output name. Whoever encrypted the image chose its name, so the name is sanitized.
+/// Returns the default output name. The embedded name is untrusted, so it is sanitized.
 fn default_name(opened: &Unsealed) -> PathBuf {
     format!("decrypted_{}", image_cloud_image::safe_file_name(&opened.name, &opened.original)).into()
 }

@@ -1,4 +1,4 @@
-//! `client encrypt`: locks pictures, so that only the named people can open them.
+//! `client encrypt`: seals images for specific recipients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,16 +38,17 @@ cat.jpg` is the same as with --input.")]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// Whose picture it is: that user opens it at any time and says who else may
+    /// Owner of the image, who has unlimited views and controls access
     #[arg(long, visible_alias = "user", value_name = "NAME")]
     pub owner: Option<String>,
-    /// Who may open it how often, by name or id, as in bob=3,carol=1 [default: the owner alone]
+    /// Recipients (name or ID) and their views, e.g. bob=3,carol=1 [default: owner only]
     #[arg(long, value_name = "USER=VIEWS,…", requires = "owner", value_parser = readers)]
     pub to: Vec<Readers>,
-    /// When the readers' rights end, as in 7d: after that only the owner ever opens it, and what was done with it is forgotten
+    /// Lifetime of the permissions, e.g. 7d. After that, only the owner can ever open the image, and its history is
+    /// deleted
     #[arg(long, value_name = "TIME", requires = "owner", value_parser = duration)]
     pub expires: Option<Duration>,
-    /// Readers may give back leased views that they did not use; `client returns` changes it later
+    /// Let recipients return unused leased views (change this later with `client returns`)
     #[arg(long, requires = "owner")]
     pub leases_returnable: bool,
     /// Encrypt on this machine. Without this flag, a node receives the unencrypted image
@@ -55,7 +56,7 @@ pub struct Arguments {
     pub local: bool,
     #[command(flatten)]
     pub output: OutputArguments,
-    /// How the result is written
+    /// Encoding of the encrypted image
     #[arg(long, value_enum, default_value_t)]
     pub form: FormArgument,
     #[command(flatten)]
@@ -94,7 +95,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let owner = Owner::new(Arc::new(person), sharing, encryption, limits.clone()).await?;
     let lock = async |input: &Path, picture: Bytes, sink: &Sink| {
         let locked = owner.lock(input, picture.clone(), sink).await?;
-        // The picture is locked by now, so a failure to record its id is only a warning.
+        // The image is already sealed, so failing to save its catalog entry is only a warning.
         if let Err(error) = owner.keep(input, &picture, &locked) {
             eprintln!(
                 "warning: the id of {} is not kept here, so changing its rights needs the file: {}",

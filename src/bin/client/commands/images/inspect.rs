@@ -1,4 +1,4 @@
-//! `client inspect`: shows what a locked picture reveals to everybody.
+//! `client inspect`: shows a sealed image's public metadata.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ Examples:
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
     #[command(flatten)]
@@ -31,7 +31,7 @@ pub struct Arguments {
 
 #[derive(Serialize)]
 struct InspectResult {
-    /// The id by which commands and the cluster know the picture.
+    /// The image ID used by commands and the cluster.
     image: ImageId,
     #[serde(flatten)]
     seen: Inspection,

@@ -1,4 +1,4 @@
-//! `client label`: write names and a quota into a picture.
+//! `client label`: embeds user names and a view quota in an image.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ The picture is a PNG, JPEG or WebP.")]
 pub struct Arguments {
     #[command(flatten)]
     pub picture: PictureArgument,
-    /// Who may look, with commas between the names
+    /// Users allowed to view the image, comma-separated
     #[arg(long, value_name = "NAMES", required = true)]
     pub to: Vec<String>,
-    /// How often each of them may look
+    /// Number of views per user
     #[arg(long, value_name = "N", value_parser = whole(0..=u64::MAX))]
     pub quota: u64,
     #[command(flatten)]
@@ -56,7 +56,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         let cluster = target.open(deadline)?;
         cluster.anyone_answers().await?;
         match send(&cluster, Work::Label(label.clone())).await {
-            // These nodes refuse calls without a signature, so the call is repeated with the user's.
+            // The cluster requires authentication, so retry with a signed request.
             Err(CommandError { refusal: Some(problem), .. }) if problem.code == ProblemCode::Unauthorized => {}
             result => return result,
         }

@@ -1,4 +1,4 @@
-//! `client read-label`: prints the JSON of a picture's label.
+//! `client read-label`: prints an image's label as JSON.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `client 1 5`: client 1 sends 5 requests, one after another, with pictures that it makes.
+//! `client 1 5`: sends 5 sequential requests as client 1, using generated test images.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,16 +24,16 @@ Examples:
 
 Results of an earlier run of the same client are replaced.")]
 pub struct Arguments {
-    /// Number of the client
+    /// Client number
     #[arg(value_name = "CLIENT", value_parser = clap::value_parser!(u32).range(1..))]
     pub client: u32,
-    /// How many requests it sends
+    /// Number of requests to send
     #[arg(value_name = "REQUESTS", value_parser = whole::<u32>(1..=1_000_000))]
     pub requests: u32,
-    /// Directory of the results [default: results/client-CLIENT]
+    /// Output directory [default: results/client-CLIENT]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// How the results are written
+    /// Encoding of the encrypted images
     #[arg(long, value_enum, default_value_t)]
     pub form: FormArgument,
     #[command(flatten)]
@@ -78,14 +78,14 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     ))?;
     match last_failure {
         None => Ok(()),
-        // If no request was answered, the program ends with the code of the last failure. If only some failed, it ends with code 1.
+        // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
         Some(failure) if answered == 0 => Err(CommandError { text: None, ..failure.into() }),
         Some(_) => Err(CommandError::quiet(Exit::Failed)),
     }
 }
 
-/// Sends one request and writes its result. The inner error is the failure of this request, after which the next one is still
-/// sent. The outer error ends the command.
+/// Sends one request and writes its result. The inner error fails only this request; the outer error aborts the
+/// command.
 async fn send_one(
     cluster: &Cluster,
     client: u32,
@@ -117,7 +117,8 @@ async fn send_one(
     Ok(Ok((line, answer.node)))
 }
 
-/// Says who placed the request, and which attempts failed before: "placed by the coordinator after busy, timeout".
+/// Describes how the request was placed and which attempts failed, e.g. "placed by the coordinator after busy,
+/// timeout".
 fn describe_placement(answer: &Answer) -> String {
     let placed_by = answer.attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
     let failures: Vec<&str> = answer.attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();

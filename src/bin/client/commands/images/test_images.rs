@@ -1,4 +1,5 @@
-//! Pictures for `client 1 5`. They depend only on the numbers of client and request, so every run sends the same ones.
+//! Test image generator for `client 1 5`. Images are seeded by client and request number, so every run sends the same
+//! ones.
 
 use std::io::Cursor;
 
@@ -14,7 +15,7 @@ pub struct Picture {
     pub file: Vec<u8>,
 }
 
-/// Draws hills under a sky, with the grain of a photograph. Even requests get a JPEG, odd ones a PNG.
+/// Draws hills under a sky, with photo-like noise. Even-numbered requests get a JPEG, odd-numbered ones a PNG.
 pub fn make(client: u32, request: u32) -> Result<Picture, ImageError> {
     let mut generator = StdRng::seed_from_u64(u64::from(client) << 32 | u64::from(request));
     let sky: [u8; 3] = generator.random();

@@ -1,4 +1,4 @@
-//! `client album`: pictures that belong together, and the people who may see all of them.
+//! `client album`: manages named sets of images and their recipients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -44,33 +44,33 @@ Examples:
 
 Readers see the album's name, and no node does. Albums are known on the computer where you made them.")]
 pub struct Arguments {
-    /// The album's name; without it, all albums are shown
+    /// Album name (omit to list all albums)
     #[arg(value_name = "ALBUM", value_parser = name_of_link)]
     pub name: Option<String>,
-    /// Pictures that are added to it; of a directory, all pictures in it
+    /// Images or directories of images to add
     #[arg(value_name = "FILE", requires = "name")]
     pub pictures: Vec<PathBuf>,
-    /// Who may see all its pictures from now on, and how often each, as in bob=3,carol=1
+    /// Recipients of all current and future images, with views per image, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", value_parser = readers, requires = "name")]
     pub to: Vec<Readers>,
-    /// Make a link to all its pictures, as in Grandma=3
+    /// Create a share link to the album, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]", requires = "name")]
     pub link: Vec<LinkArgument>,
-    /// When the link ends, as in 7d [default: 30d]
+    /// Lifetime of the share link, e.g. 7d [default: 30d]
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "link")]
     pub expires: Option<Duration>,
-    /// Who may not see its pictures any more: a user, or whom a link is for; also a picture that is taken out
+    /// User, share link recipient or image to remove from the album
     #[arg(long, value_name = "NAME", requires = "name")]
     pub remove: Vec<String>,
-    /// Take everything back, and forget the album; the pictures stay
+    /// Revoke all access and delete the album, but not its image files
     #[arg(long, requires = "name", conflicts_with_all = ["pictures", "to", "link", "remove"])]
     pub delete: bool,
-    /// Readers see a small preview of the pictures that are added from now on: blurred, or with =sharp as it is
+    /// Show recipients a small preview of images added from now on: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "pictures")]
     pub preview: Option<PreviewArgument>,
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -102,7 +102,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         None => Album { name, ..Album::default() },
     };
     album.preview = preview.map(Preview::from).or(album.preview);
-    // Find wrong readers before anything changes.
+    // Validate the recipients before changing anything.
     refuse_owner(&person, &person.readers(&to).await?)?;
     let mut readers = Vec::new();
     for (name, views) in to {
@@ -112,12 +112,12 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     if delete {
         return changing.delete().await;
     }
-    // Completes removals that were interrupted, undone by a restore, or made by an older release.
+    // Finish removals that were interrupted, undone by a restore, or made by an older release.
     changing.prune_links().await?;
     for name in remove {
         changing.remove(&name).await?;
     }
-    // A picture that fails must not keep the others out of the links.
+    // Defer the error, so that one failed image does not keep the others out of the share links.
     let shared = changing.share(added, readers).await;
     for link in &link {
         changing.link(link, expires).await?;
@@ -126,10 +126,10 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     shared
 }
 
-/// An album that is being changed. After each step it is on disk.
+/// Applies edits to an album, saving it after each step.
 struct Changing {
     album: Album,
-    /// All albums, as they were before.
+    /// All albums as they were before the edit.
     albums: Vec<Album>,
     person: Arc<Person>,
     limits: Limits,
@@ -140,7 +140,7 @@ impl Changing {
         Ok(self.person.identity.keep_album(&self.album)?)
     }
 
-    /// What this machine knows of the album's pictures.
+    /// Returns the catalog entries of the album's images, sorted by name.
     fn kept(&self) -> Result<Vec<KeptPicture>, CommandError> {
         let mut kept = self.person.identity.pictures()?;
         kept.retain(|kept| self.album.pictures.contains(&kept.image));
@@ -148,13 +148,13 @@ impl Changing {
         Ok(kept)
     }
 
-    /// Gives new readers all pictures of the album, and all readers the added ones.
+    /// Shares the existing images with the new recipients, and the added images with all recipients.
     async fn share(&mut self, added: Vec<PathBuf>, to: Vec<(String, u64)>) -> Result<(), CommandError> {
         let mut there = self.kept()?;
         there.retain(|kept| kept.file.as_ref().is_some_and(|file| file.is_file()));
         let mut new: Vec<PathBuf> = Vec::new();
         for path in added {
-            // Sharing a picture again would give everybody their views anew.
+            // Skip images that are already in the album, since sharing them again would reset every quota.
             let original = read(&path, &self.limits).ok().map(|file| OriginalHash::of(&file));
             let is_picture = |kept: &KeptPicture| {
                 (kept.original.is_some() && kept.original == original)
@@ -188,7 +188,7 @@ impl Changing {
         shared
     }
 
-    /// What a link sends of these pictures.
+    /// Creates the share link renditions of the given images.
     async fn copies(&self, kept: &[KeptPicture]) -> Result<Vec<SentCopy>, CommandError> {
         let copy = async |kept: &KeptPicture| {
             let file = read_locked_file(kept.clone(), &self.limits)?;
@@ -205,7 +205,7 @@ impl Changing {
         collect(kept, copy, |_| ()).await.all()
     }
 
-    /// Makes a link. If whoever it is for has one, that link stays, and has so many views of each picture again.
+    /// Creates a share link. If the recipient already has one, resets its view quotas instead.
     async fn link(&mut self, link: &LinkArgument, expires: Option<Duration>) -> Result<(), CommandError> {
         let kept = self.kept()?;
         if let Some(own) = self.link_for(&link.name).await? {
@@ -228,7 +228,7 @@ impl Changing {
         say_link(&to, &made)
     }
 
-    /// The album's open share links.
+    /// Returns the album's active share links.
     async fn links(&self) -> Result<Vec<OwnLink>, CommandError> {
         let mut links = Vec::new();
         if !self.album.links.is_empty() {
@@ -241,13 +241,13 @@ impl Changing {
         Ok(links)
     }
 
-    /// The album's open share link for `name`.
+    /// Returns the album's active share link for `name`.
     async fn link_for(&self, name: &str) -> Result<Option<OwnLink>, CommandError> {
         let is_for = |link: &OwnLink| link.name.as_ref().is_some_and(|own| own.to_lowercase() == name.to_lowercase());
         Ok(self.links().await?.into_iter().find(is_for))
     }
 
-    /// Adds what the links of the album lack, and forgets those that are over.
+    /// Adds missing images to the album's share links, and drops links that are no longer active.
     async fn complete_links(&mut self) -> Result<(), CommandError> {
         let (links, kept) = (self.links().await?, self.kept()?);
         self.album.links.retain(|number, _| links.iter().any(|link| link.number == *number));
@@ -269,7 +269,7 @@ impl Changing {
         self.keep()
     }
 
-    /// Takes the album back from a user or from whoever a link is for, or takes a picture out of it.
+    /// Removes a user, a share link or an image from the album.
     async fn remove(&mut self, name: &str) -> Result<(), CommandError> {
         let is_name = |other: &str| other.to_lowercase() == name.to_lowercase();
         let mut is_done = false;
@@ -302,7 +302,7 @@ impl Changing {
         let Album { pictures, links, .. } = &mut self.album;
         pictures.retain(|image| !kept.iter().any(|kept| kept.image == *image));
         links.values_mut().for_each(|link| link.pictures.retain(|image| pictures.contains(image)));
-        // Saved first, so that the next edit completes the removal if this one is interrupted.
+        // Save first, so that the next edit finishes the removal if this one is interrupted.
         self.keep()?;
         self.prune_links().await?;
         eprintln!("{name} is not in {} any more", self.album.name);
@@ -315,7 +315,7 @@ impl Changing {
         if links.is_empty() {
             return Ok(());
         }
-        // A link has its own copy of each image, with the same original and, except for the extension, the same name.
+        // A share link has its own rendition of each image, with the same original hash and file stem.
         let stem = |name: &str| Path::new(&file_name(name)).file_stem().unwrap_or_default().to_owned();
         let mut sources = BTreeSet::new();
         for kept in self.kept()? {
@@ -341,8 +341,8 @@ impl Changing {
         Ok(())
     }
 
-    /// The hash of an image's original. An image that was encrypted on another computer is decrypted once to compute it. `None` if that
-    /// is impossible because its file is gone.
+    /// Returns the hash of an image's original, unsealing the image once if it was sealed on another machine. Returns
+    /// `None` if its file is missing.
     async fn original_hash(&self, kept: &KeptPicture) -> Result<Option<OriginalHash>, CommandError> {
         if kept.original.is_some() {
             return Ok(kept.original.clone());
@@ -353,7 +353,7 @@ impl Changing {
         Ok(original)
     }
 
-    /// Takes everything back, and forgets the album.
+    /// Revokes all access and deletes the album.
     async fn delete(&mut self) -> Result<(), CommandError> {
         for link in self.links().await? {
             self.person.cluster.close_link(self.person.signer(), link.number).await?;
@@ -367,7 +367,7 @@ impl Changing {
         Ok(())
     }
 
-    /// Changes a link's permission for each of its images.
+    /// Applies `action` to each image of a share link.
     async fn change_link(&self, link: UserId, action: ImageAction) -> Result<(), CommandError> {
         for kept in self.person.identity.pictures()? {
             if kept.link.as_ref().is_some_and(|(id, _)| *id == link) {
@@ -377,7 +377,7 @@ impl Changing {
         Ok(())
     }
 
-    /// Takes these pictures back from a reader, but for those that he may see in another album.
+    /// Revokes a recipient's access to the given images, except those shared with them through another album.
     async fn take_back(&self, reader: &str, kept: &[KeptPicture]) -> Result<(), CommandError> {
         let user = self.person.user(reader).await?;
         let others =
@@ -398,7 +398,8 @@ impl Changing {
         Ok(())
     }
 
-    /// Changes the rights to a picture. Somebody who never had a right to it has none to lose.
+    /// Applies `action` to an image's rights. Permanent rejections are ignored, e.g. revoking a right that was never
+    /// granted.
     async fn act(&self, kept: &KeptPicture, action: ImageAction) -> Result<(), CommandError> {
         let Some(file) = SealedFile::of_kept(kept, self.limits.clone()) else { return Ok(()) };
         match self.person.act(&file, action, fresh_id()).await {

@@ -1,4 +1,4 @@
-//! `client fetch`: get the pictures that others offer.
+//! `client fetch`: downloads offered images.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -24,17 +24,17 @@ Examples:
 
 What a broken connection leaves is kept, and the same command goes on with it. Then `client view` opens the picture.")]
 pub struct Arguments {
-    /// The offer's number in `client inbox`, several of them, or `all`
+    /// Offer numbers from `client inbox`, or `all`
     #[arg(value_name = "NUMBER", required = true)]
     pub offers: Vec<Which>,
-    /// The directory for the pictures [default: this one]
+    /// Output directory [default: current directory]
     #[arg(short, long, value_name = "DIR")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
     pub user: UserArguments,
 }
 
-/// One offer, or all of them.
+/// Selects one offer or all offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
     All,
@@ -64,7 +64,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     if offers.len() == 1 {
         let offered = &offers.remove(0)?;
         let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
-        // `indicatif` shows no bar without a terminal.
+        // `indicatif` hides the bar if stderr is not a terminal.
         let bar = ProgressBar::new(offered.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()));
         let place = fetch(&person, &connections, offered, &directory, &|have| {
             bar.set_position(have);
@@ -75,7 +75,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         eprintln!("{}", line(offered, &place?));
         return Ok(());
     }
-    // One wrong number must not stop the other downloads.
+    // An invalid offer number must not abort the other downloads.
     let one = async |offered: &Result<Offered, CommandError>| {
         let offered = offered.as_ref().map_err(CommandError::clone)?;
         let fetched = fetch(&person, &connections, offered, &directory, &|_| ControlFlow::Continue(()));

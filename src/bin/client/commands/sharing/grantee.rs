@@ -1,4 +1,4 @@
-//! Finds whose rights a command changes: those of a user, or of whoever has a link. A picture may also be named by its original.
+//! Resolves the grantee of a permission command (a user or a share link) and maps originals to their sealed images.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +13,10 @@ use crate::support::identity::KeyArguments;
 use crate::support::target::TargetArguments;
 use crate::support::{files, sealed_files};
 
-/// How many digits of an id stand for a picture that was named by its original.
+/// Length of the ID prefix that replaces the path of an original.
 const DIGITS: usize = 12;
 
-/// Finds the pictures that were locked from each original on this machine. Other paths stay as they are.
+/// Pairs each original with the images sealed from it on this machine. Other paths get an empty list.
 fn by_original(
     named: Vec<PathBuf>,
     person: &Person,
@@ -41,21 +41,21 @@ fn id_of(kept: &KeptPicture) -> PathBuf {
     kept.image.to_string()[..DIGITS].into()
 }
 
-/// Replaces each original by all pictures that were locked from it on this machine.
+/// Replaces each original with all images sealed from it on this machine.
 pub fn locked_from(
     named: Vec<PathBuf>,
     person: &Person,
     target: &TargetArguments,
 ) -> Result<Vec<PathBuf>, CommandError> {
     let found = by_original(named, person, target)?.into_iter();
-    // Without a locked picture the path stays: the command itself says what is wrong with it.
+    // Keep a path that has no sealed image, so that the command reports the error.
     Ok(found
         .flat_map(|(path, kept)| if kept.is_empty() { vec![path] } else { kept.iter().map(id_of).collect() })
         .collect())
 }
 
-/// Finds the pictures and the user. If there is no such user, `named` is whom a link of the owner is for, or the link's number. `is_new` says
-/// that the user may be one who has no right to the pictures yet.
+/// Resolves the images and the grantee. If `named` is not a user, it is treated as the name or number of one of the
+/// owner's share links. `is_new` allows a user who has no rights to the images yet.
 pub async fn whose(
     images: Vec<PathBuf>,
     named: &str,
@@ -71,7 +71,8 @@ pub async fn whose(
     }
 }
 
-/// Finds the pictures of a user. An original may have been locked several times: then those count to which the user has a right.
+/// Resolves the images for a user. If an original was sealed several times, selects the copies that the user has rights
+/// to.
 async fn of_user(
     images: Vec<PathBuf>,
     user: UserId,
@@ -103,7 +104,7 @@ async fn of_user(
     Ok(found)
 }
 
-/// Finds the pictures of a link.
+/// Resolves the images for a share link.
 async fn of_link(
     images: Vec<PathBuf>,
     (named, no_user): (&str, PeopleError),
@@ -144,7 +145,7 @@ async fn of_link(
     }
 }
 
-/// The error for a last word that names no user. It may be a picture, where the user was forgotten.
+/// Returns the error for a last argument that is not a user. If it is a file, the user was probably omitted.
 fn not_a_user(error: PeopleError, named: &str) -> CommandError {
     if Path::new(named).is_file() && !matches!(error, PeopleError::Call(_)) {
         let text = format!("{named} is a picture: name the user as the last word, behind all pictures");

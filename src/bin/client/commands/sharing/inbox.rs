@@ -1,4 +1,4 @@
-//! `client inbox`, and the commands that write and answer the letters in it: `request`, `approve`, `refuse`, `withdraw`.
+//! The inbox commands: `client inbox`, `request`, `approve`, `refuse` and `withdraw`.
 
 use std::path::{Path, absolute};
 
@@ -18,12 +18,12 @@ use crate::support::output::{Format, json_line, print_line};
 use crate::support::sealed_files;
 use crate::support::target::TargetArguments;
 
-/// What all of these take.
+/// Arguments shared by the inbox commands.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LetterArguments {
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -38,7 +38,7 @@ Whoever has a locked file may ask its owner, who need not be there: the request 
 pub struct RequestArguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// How many views, of each picture
+    /// Number of views to request per image
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = whole(1..=MOST_VIEWS))]
     pub views: u64,
     #[command(flatten)]
@@ -51,7 +51,7 @@ Examples:
   client inbox --user alice             who asks for views, and what is offered
   client inbox --all --user alice       also what has its answer")]
 pub struct InboxArguments {
-    /// Show also what was answered, for 30 days
+    /// Include closed requests and offers (retained for 30 days)
     #[arg(short, long)]
     pub all: bool,
     #[command(flatten)]
@@ -67,7 +67,7 @@ Examples:
 pub struct ApproveArguments {
     #[command(flatten)]
     pub numbers: NumbersArgument,
-    /// How many views, for each request [default: as many as were asked for]
+    /// Number of views to grant per request [default: the number requested]
     #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
     pub views: Option<u64>,
     #[command(flatten)]
@@ -96,7 +96,8 @@ pub async fn request(arguments: &RequestArguments, target: &TargetArguments) -> 
                 && letter.state == LetterState::Open
         });
         let answer = person.request_views(&file, *views).await?;
-        // Record the picture's name, so that the inbox can show it. An existing record may be the owner's, which has more.
+        // Record the image name for display in the inbox. Do not overwrite an existing entry, which may be the owner's
+        // and more complete.
         if place.is_file()
             && let Ok(None) = person.identity.picture(file.image)
         {
@@ -138,12 +139,12 @@ pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> 
     answer_each(&numbers, "approved", "requests", letter.output, approve).await
 }
 
-/// Refuses letters that somebody else has written.
+/// Declines requests and offers from other users.
 pub async fn refuse(arguments: &CloseArguments, target: &TargetArguments) -> Result<(), CommandError> {
     close(arguments, target, false).await
 }
 
-/// Withdraws letters that the user has written.
+/// Withdraws the user's own requests, offers and share links.
 pub async fn withdraw(arguments: &CloseArguments, target: &TargetArguments) -> Result<(), CommandError> {
     close(arguments, target, true).await
 }
@@ -156,7 +157,7 @@ async fn close(
     let person = letter.user.open(target, None).await?;
     let me = person.identity.user();
     let is_meant = |letter: &Letter| {
-        // An offer that was fetched can be fetched again, until it is withdrawn.
+        // A fetched offer can be fetched again until it is withdrawn.
         let is_open = letter.state == LetterState::Open || (is_own && letter.state == LetterState::Fetched);
         is_open && is_own == (letter.from.id == me)
     };
@@ -166,14 +167,14 @@ async fn close(
     let numbers = numbers.choose(&person, does, is_meant, &links).await?;
     let close = async |number: u64| {
         let Letter { from, matter, .. } = match person.letter(number).await {
-            // Links have numbers of the same kind.
+            // Share links use the same number space as inbox items.
             Err(PeopleError::NoSuchLetter { .. }) if links.iter().any(|link| link.number == number) => {
                 let answer = person.cluster.close_link(person.signer(), number).await?;
                 return Ok((answer, format!("link {number} is over: it opens nothing any more")));
             }
             letter => letter?.letter,
         };
-        // A mistyped number must not refuse a letter for good.
+        // Check the direction, so that a mistyped number does not permanently close the wrong item.
         if is_own != (from.id == me) {
             let text = match is_own {
                 true => format!("{number} is from {}: `client refuse {number}` says no to it", from.name),
@@ -198,7 +199,7 @@ async fn close(
     .await
 }
 
-/// Calls `answer` for each letter, and prints what has become of it.
+/// Calls `answer` for each inbox item and prints the results.
 async fn answer_each(
     numbers: &[u64],
     done: &str,
@@ -231,7 +232,8 @@ pub async fn inbox(
     let person = letter.user.open(target, None).await?;
     let mut letters = person.letters().await?;
     let me = person.identity.user();
-    // Without `--all` closed letters are hidden, except the answers to the user's own requests: people look for them here.
+    // Without `--all`, hide closed items except for responses to the user's own requests, which users expect to find
+    // here.
     letters.retain(|read| {
         let is_answer = read.letter.from.id == me && matches!(read.letter.matter, Matter::Request { .. });
         *all || read.letter.state == LetterState::Open || (is_answer && read.letter.state != LetterState::Withdrawn)

@@ -1,4 +1,4 @@
-//! Which letters of the inbox a command means, and how they are described.
+//! Selection and description of inbox items for the inbox commands.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -13,13 +13,13 @@ use crate::support::confirm::agrees;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::{Room, date};
 
-/// The letters that a command answers.
+/// The inbox items that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
 pub struct NumbersArgument {
-    /// Numbers in `client inbox`: one or more, ranges as in 8-47, or `all`
+    /// Item numbers from `client inbox`: one or more numbers, ranges such as 8-47, or `all`
     #[arg(value_name = "NUMBER", required = true)]
     numbers: Vec<Numbers>,
-    /// Do not ask about ranges and `all`
+    /// Skip the confirmation prompt for ranges and `all`
     #[arg(short, long)]
     yes: bool,
 }
@@ -27,7 +27,7 @@ pub struct NumbersArgument {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Numbers {
     One(u64),
-    /// The letters in a range that the command can answer.
+    /// All applicable items in the range.
     Within(RangeInclusive<u64>),
 }
 
@@ -46,8 +46,9 @@ impl FromStr for Numbers {
 }
 
 impl NumbersArgument {
-    /// Returns the numbers, each once. A range stands for the letters in it that `is_meant` accepts. Since the user has not typed each of
-    /// them, they are shown, and the user must agree. `does` is what the command does, as in "refuses". `links` are those that it can close.
+    /// Returns the selected item numbers without duplicates. A range expands to the items in it that match `is_meant`;
+    /// these are listed for confirmation because the user did not name them individually. `does` is the verb for the
+    /// prompt, e.g. "withdraws". `links` are the share links that the command can close.
     pub async fn choose(
         &self,
         person: &Person,
@@ -86,7 +87,7 @@ impl NumbersArgument {
     }
 }
 
-/// Describes a letter to `me`, one of its two users.
+/// Describes an inbox item from the perspective of `me`, its sender or recipient.
 pub fn sentence(read: &ReadLetter, me: UserId) -> String {
     let Letter { from, to, matter, state, until, left, presence, kept, .. } = &read.letter;
     let picture = picture(read);
@@ -121,7 +122,7 @@ pub fn sentence(read: &ReadLetter, me: UserId) -> String {
     }
 }
 
-/// The picture's name, or the beginning of its id.
+/// Returns the image's name, or a prefix of its ID.
 pub fn picture(read: &ReadLetter) -> String {
     read.picture.clone().unwrap_or_else(|| format!("picture {}", Room::Little.id(read.letter.image)))
 }

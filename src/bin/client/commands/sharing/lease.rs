@@ -1,4 +1,4 @@
-//! `client lease`: leases views, which are paid in advance and spent without the cluster, and gives them back.
+//! `client lease`: reserves views for offline use and returns unused ones.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -36,26 +36,26 @@ pub struct Arguments {
     #[command(flatten)]
     pub images: ImagesArgument,
     // `views` and `time` are required, but not with a subcommand: hence `Option`.
-    /// How many views, of each picture
+    /// Number of views per image
     #[arg(long, value_name = "N", required = true, value_parser = whole(1..=MOST_VIEWS))]
     pub views: Option<u64>,
-    /// How long they may be used
+    /// Lease duration
     #[arg(long = "for", value_name = "TIME", required = true, value_parser = duration)]
     pub time: Option<Duration>,
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, global = true)]
     pub output: Format,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Give leased views back that were not used
+    /// Return unused leased views
     Return {
         #[command(flatten)]
         images: ImagesArgument,
-        /// How many views, of each picture
+        /// Number of views per image
         #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
         views: u64,
         #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `client rights` shows the rights to a picture; `grant`, `quota`, `revoke`, `expire`, `returns` and `burn` change them.
+//! Permission commands: `client rights` shows an image's permissions; `grant`, `quota`, `revoke`, `expire`, `returns`
+//! and `burn` change them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,15 +25,15 @@ use crate::support::output::{Format, date, new_table, print_table};
 use crate::support::sealed_files::{self, ImagesAndUserArgument, ImagesArgument};
 use crate::support::target::TargetArguments;
 
-/// What all of these take.
+/// Flags shared by the commands that change permissions.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ActionArguments {
     #[command(flatten)]
     pub user: UserArguments,
-    /// The request's id, 32 hexadecimal digits: the same id is done once, however often it is sent [default: a fresh one]
+    /// Idempotency key, 32 hex digits: a request with the same ID is applied only once [default: random]
     #[arg(long, value_name = "ID")]
     pub request_id: Option<RequestId>,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -60,7 +61,7 @@ Examples:
 pub struct GrantArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
-    /// How many views are added
+    /// Number of views to add
     #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
     pub views: u64,
     #[command(flatten)]
@@ -76,7 +77,7 @@ Examples:
 pub struct QuotaArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
-    /// How many views are left from now on
+    /// New number of remaining views
     #[arg(long, value_name = "N", value_parser = whole(0..=MOST_VIEWS))]
     pub views: u64,
     #[command(flatten)]
@@ -108,10 +109,10 @@ Examples:
 pub struct ExpireArguments {
     #[command(flatten)]
     pub images: ImagesArgument,
-    /// After how long the rights end
+    /// Time until the permissions expire
     #[arg(long = "in", id = "within", value_name = "TIME", value_parser = duration)]
     pub within: Option<Duration>,
-    /// The rights do not end
+    /// Remove the expiration time
     #[arg(long)]
     pub never: bool,
     #[command(flatten)]
@@ -129,10 +130,10 @@ Whether leased views may be given back. That they were not used is the word of t
 pub struct ReturnsArguments {
     #[command(flatten)]
     pub images: ImagesArgument,
-    /// They may
+    /// Allow returning leased views
     #[arg(long)]
     pub allow: bool,
-    /// They may not
+    /// Forbid returning leased views
     #[arg(long)]
     pub forbid: bool,
     #[command(flatten)]
@@ -146,7 +147,7 @@ Examples:
 pub struct BurnArguments {
     #[command(flatten)]
     pub images: ImagesArgument,
-    /// Do not ask before the views of several pictures are given up
+    /// Skip the confirmation prompt for multiple images
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -204,7 +205,7 @@ pub async fn burn(arguments: &BurnArguments, target: &TargetArguments) -> Result
     act(&person, &images, ImageAction::Burn, action, target, "gave up what was left").await
 }
 
-/// Returns the date that is `time` from now, by this machine's clock.
+/// Returns the timestamp `time` from now, by the local clock.
 pub fn from_now(time: Duration) -> Date {
     Date(unix_millis().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
 }
@@ -260,7 +261,7 @@ pub async fn rights(RightsArguments { about }: &RightsArguments, target: &Target
     let users =
         looks.results.iter().flat_map(|(_, look)| rights(look).into_iter().map(|(user, _)| user).chain([look.owner]));
     let names = person.names(users).await?;
-    // Only of several pictures the table has their names and their ends.
+    // The image and expiry columns are shown only for multiple images.
     let columns = if images.len() > 1 { 0..10 } else { 1..9 };
     let table = |_| {
         let mut table = new_table();

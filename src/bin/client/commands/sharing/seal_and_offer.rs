@@ -1,4 +1,4 @@
-//! Locks pictures and offers them to their readers, for `client share` and `client album`.
+//! Seals images and offers them to recipients, for `client share` and `client album`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,18 +19,18 @@ use crate::support::files;
 use crate::support::image_job::file_name;
 use crate::support::seal::{Owner, each_picture};
 
-/// What readers get besides their views.
+/// Sharing options beyond view quotas.
 #[derive(Clone, Debug, Default)]
 pub struct Extras {
-    /// Whether the cluster keeps a copy, if it can.
+    /// Whether to store a copy in the cluster, if the cluster supports it.
     pub is_kept: bool,
-    /// What they see of a picture that they have not opened.
+    /// Preview shown for unopened images.
     pub preview: Option<Preview>,
-    /// The album that the pictures belong to.
+    /// Album that the images belong to.
     pub album: Option<String>,
 }
 
-/// Refuses the owner as one of the readers.
+/// Fails if the owner is among the recipients.
 pub fn refuse_owner(owner: &Person, readers: &BTreeMap<UserId, u64>) -> Result<(), CommandError> {
     if readers.contains_key(&owner.identity.user()) {
         let text = "the pictures are yours, and you open them at any time: name others with --to";
@@ -39,16 +39,16 @@ pub fn refuse_owner(owner: &Person, readers: &BTreeMap<UserId, u64>) -> Result<(
     Ok(())
 }
 
-/// An owner who shares pictures with the same readers.
+/// Shares images from one owner with a fixed set of recipients.
 pub struct Sharer {
     pub owner: Owner,
     extras: Extras,
     limits: Limits,
-    /// The readers, in the order of their names on the command line.
+    /// Recipients, in command-line order.
     to: Vec<User>,
-    /// The pictures that were locked on this machine before.
+    /// Images previously sealed on this machine.
     before: Vec<KeptPicture>,
-    /// The pictures that are shared by now.
+    /// Images shared so far.
     shared: RefCell<Vec<ImageId>>,
 }
 
@@ -62,49 +62,49 @@ impl Sharer {
         Ok(Sharer { owner, extras: Extras { is_kept, ..extras }, limits, to, before, shared: RefCell::default() })
     }
 
-    /// Whether the readers get the pictures from the cluster, while this machine is off.
+    /// Returns whether recipients can fetch the images from the cluster while this machine is offline.
     pub fn is_kept(&self) -> bool {
         self.extras.is_kept
     }
 
-    /// Shares each picture, and prints a line about it. A picture that this user has locked already is offered as it is.
+    /// Shares each image and prints a status line. An image that this user has already sealed is offered as is.
     pub async fn share(&self, places: &[(PathBuf, Sink)]) -> Result<(), CommandError> {
         let share = async |input: &Path, picture: Bytes, sink: &Sink| self.share_one(input, picture, sink).await;
-        // The files may be locked already, and then they may be longer than an original.
+        // Inputs may already be sealed, so they may exceed the size limit for originals.
         each_picture(places, |input| files::read(input, &self.limits), &self.owner.person.cluster, share).await
     }
 
-    /// The ids of the pictures that were shared.
+    /// Returns the IDs of the images shared so far.
     pub fn shared(&self) -> Vec<ImageId> {
         self.shared.borrow().clone()
     }
 
     async fn share_one(&self, input: &Path, picture: Bytes, sink: &Sink) -> Result<String, CommandError> {
         let Sharer { owner, limits, .. } = self;
-        // Only these formats can hold a locked picture. To look for one in a photograph takes longer than to lock it.
+        // Only these formats can hold a sealed image. Probing a photo for one takes longer than sealing it.
         if matches!(Format::of(&picture), Some(Format::Png | Format::WebP))
             && let Ok(locked) = SealedFile::of(picture.clone(), limits.clone())
         {
             return self.offer_again(&locked, None, input).await;
         }
-        // A new end of the rights needs a new locked picture.
+        // A new expiration time requires sealing the image again.
         let before = owner.sharing.expires.is_none().then(|| self.locked_before(&picture, sink)).flatten();
         if let Some((locked, place)) = before {
             match self.offer_again(&locked, Some(&picture), place).await {
-                // Nobody can be given views of that one any more, for example because it has expired.
+                // The existing image no longer accepts grants, e.g. because it has expired.
                 Err(error) if error.exit == Exit::Denied => {}
                 offered => return offered,
             }
         }
         let locked = owner.lock(input, picture.clone(), sink).await?;
         let place = locked.place.name();
-        // `client serve` hands the picture out from the place that is recorded here.
+        // `client serve` serves the image from the path recorded here.
         let file =
             owner.keep(input, &picture, &locked).map_err(|error| self.not_offered(&place, &owner.sharing.to, error))?;
         Ok(format!("{}{}", locked.line, self.offer(&file, Some(&picture), &place).await?))
     }
 
-    /// Finds the locked picture of this original, if it lies where a new one would be written.
+    /// Returns the sealed file for `original` if one already exists at the output path.
     fn locked_before<'a>(&self, original: &[u8], sink: &'a Sink) -> Option<(SealedFile, &'a Path)> {
         let place = sink.file()?;
         let file = SealedFile::of(files::read(place, &self.limits).ok()?, self.limits.clone()).ok()?;
@@ -112,7 +112,7 @@ impl Sharer {
         self.before.iter().any(|kept| kept.image == file.image && kept.original == hash).then_some((file, place))
     }
 
-    /// Offers a picture that was locked before, and grants its readers their views.
+    /// Grants views of an already sealed image and offers it.
     async fn offer_again(
         &self,
         file: &SealedFile,
@@ -133,7 +133,7 @@ impl Sharer {
         Ok(format!("{place} was locked already{}", self.offer(file, original, &place).await?))
     }
 
-    /// Offers the locked picture in the file `place` to its readers. Returns the end of the line that says so.
+    /// Offers the sealed image at `place` to the recipients. Returns the suffix for the status line.
     async fn offer(&self, file: &SealedFile, original: Option<&Bytes>, place: &str) -> Result<String, CommandError> {
         let Owner { person, sharing, .. } = &self.owner;
         let glimpse = self.glimpse(file.image, original)?;
@@ -145,7 +145,7 @@ impl Sharer {
         let copy = copy.map_err(|error| self.not_offered(place, &sharing.to, error.into()))?;
         let mut failed = Vec::new();
         for (named, reader) in sharing.to.iter().zip(&self.to) {
-            // One after the other, so that the offers have the order of the names.
+            // Offer sequentially so that the offers follow the order of the names.
             let offered = person.offer_copy(file, reader, copy.as_ref()).await;
             failed.extend(offered.err().map(|error| (named.clone(), error)));
         }
@@ -158,7 +158,7 @@ impl Sharer {
         Ok(format!("; offered to {}", names.join(", ")))
     }
 
-    /// What readers see before they open the picture. Whoever joins an album later sees the preview that the others see.
+    /// Builds the preview metadata. Recipients added to an album later get the same preview as existing ones.
     fn glimpse(&self, image: ImageId, original: Option<&Bytes>) -> Result<Glimpse, CommandError> {
         let identity = &self.owner.person.identity;
         let Extras { preview, album, .. } = &self.extras;
@@ -175,8 +175,8 @@ impl Sharer {
         Ok(glimpse)
     }
 
-    /// Makes the error for a picture that is locked, but not offered to the readers in `rest`. Its text has the command that does it, which
-    /// names the locked file.
+    /// Builds the error for an image that was sealed but not offered to the recipients in `rest`. The message includes
+    /// the command that completes the offer using the sealed file.
     fn not_offered(&self, place: &str, rest: &[(String, u64)], error: CommandError) -> CommandError {
         let rest: Vec<String> = rest.iter().map(|(name, views)| format!("{name}={views}")).collect();
         let user = self.owner.person.identity.name();

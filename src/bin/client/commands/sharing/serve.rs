@@ -1,4 +1,4 @@
-//! `client serve`: hands out the pictures that the user has offered, and shows the gallery in a browser.
+//! `client serve`: serves the user's offered images to recipients and hosts the web gallery.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,13 +26,13 @@ open, and who opened yours when. Whoever has that address can do what you can.
 
 Hands out what you have offered with `client share`, to those to whom you have offered it.")]
 pub struct Arguments {
-    /// The port at which others fetch [default: any that is free]
+    /// Port for serving images to recipients [default: any free port]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     pub port: u16,
-    /// The port of the page, or one of the next if it is taken
+    /// Gallery port; if it is in use, the next few ports are tried
     #[arg(long, value_name = "PORT", default_value_t = 7300)]
     pub page_port: u16,
-    /// Where the page finds locked pictures, and puts those that it locks and fetches
+    /// Directory where the gallery reads and saves encrypted images
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub pictures: PathBuf,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `client share`: lock pictures, give people views of them, and offer them the files.
+//! `client share`: seals images, grants views and offers the files to recipients.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::support::image_job::{DeadlineArguments, Force, FormArgument, OutputAr
 use crate::support::seal::{Encryption, Owner, Readers, all_of, places, readers};
 use crate::support::target::TargetArguments;
 
-/// How much readers see of a picture that they have not opened.
+/// How much of an unopened image recipients can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PreviewArgument {
-    /// Only light and colours
+    /// Only brightness and colors
     Blurred,
-    /// What is in the picture
+    /// A recognizable thumbnail
     Sharp,
 }
 
@@ -48,31 +48,31 @@ that only the readers can open, so this machine may be off when they fetch it. A
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// Whom they are for, and how often each may open them, as in bob=3,carol=1
+    /// Recipients and their view quotas, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = readers)]
     pub to: Vec<Readers>,
-    /// Make a link for somebody who has no keys, as in Grandma=3: it opens the pictures in any browser
+    /// Create a share link that opens in any browser without an account, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]")]
     pub link: Vec<LinkArgument>,
-    /// The link sends the files themselves, not smaller copies without the place where they were taken
+    /// Serve the original files through the link instead of resized copies without location data
     #[arg(long, requires = "link")]
     pub original: bool,
-    /// Readers see a small preview of pictures that they have not opened: blurred, or with =sharp as it is
+    /// Show recipients a small preview of unopened images: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", conflicts_with = "no_keep")]
     pub preview: Option<PreviewArgument>,
-    /// When the rights end, as in 7d
+    /// Time until the permissions expire, e.g. 7d
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub expires: Option<Duration>,
     /// Has no effect: shared images are always encrypted on this machine
     #[arg(long)]
     pub local: bool,
-    /// Where the locked files go: a directory, or for one picture a file [default: beside the originals]
+    /// Output directory, or output file for a single image [default: next to the originals]
     #[arg(short, long, value_name = "DIR")]
     pub output: Option<PathBuf>,
-    /// How they are written
+    /// Encoding of the encrypted images
     #[arg(long, value_enum, default_value_t)]
     pub form: FormArgument,
-    /// The cluster keeps no copy: readers fetch from this machine, while `client serve` runs
+    /// Do not store a copy in the cluster; recipients fetch from this machine while `client serve` is running
     #[arg(long)]
     pub no_keep: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `client share --link` and `client links`: pictures for people who have no keys, in any browser.
+//! `client share --link` and `client links`: share links that open in any browser, without an account.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -19,10 +19,10 @@ use crate::support::image_job::file_name;
 use crate::support::output::{Format, date, json_line, new_table, print_line, print_table};
 use crate::support::target::TargetArguments;
 
-/// How long a link works, if the user does not say: as long as an offer.
+/// Default lifetime of a share link, the same as that of an offer.
 pub const USUAL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Whom a link is for, and how often: `Grandma=3`, or `Grandma` for as often as she likes.
+/// A share link's recipient and view limit: `Grandma=3`, or `Grandma` for unlimited views.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkArgument {
     pub name: String,
@@ -42,7 +42,7 @@ impl FromStr for LinkArgument {
     }
 }
 
-/// Reads the name of whoever a link is for, or of an album. It may be any text, up to a length.
+/// Parses the name of a link recipient or an album: free-form text of limited length.
 pub fn name_of_link(text: &str) -> Result<String, String> {
     let name = text.trim();
     if name.is_empty() || name.chars().count() > LONGEST_NAME || name.chars().any(char::is_control) {
@@ -51,7 +51,7 @@ pub fn name_of_link(text: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// Makes a link for each of these people, with all pictures in it.
+/// Creates one share link per recipient, each containing all the images.
 pub async fn share(
     pictures: &[PathBuf],
     links: &[LinkArgument],
@@ -68,7 +68,7 @@ pub async fn share(
     Ok(())
 }
 
-/// Prints a new link.
+/// Prints a newly created share link.
 pub fn say_link(LinkTo { name, views, until }: &LinkTo, made: &MadeLink) -> Result<(), CommandError> {
     let often = views.map_or_else(|| "as often as they like".to_owned(), |views| count(views, "view", "views"));
     eprintln!("{name}, {often}, until {}. Whoever has this link can use it:", date(*until));
@@ -79,7 +79,7 @@ pub fn say_link(LinkTo { name, views, until }: &LinkTo, made: &MadeLink) -> Resu
     Ok(())
 }
 
-/// Reads a picture, and returns what is sent of it.
+/// Reads an image and builds the rendition that the share link serves.
 fn copy(path: &Path, keeps_original: bool, limits: &Limits) -> Result<SentCopy, CommandError> {
     let original = read_original(path, limits)?;
     if image_cloud_image::begins_locked(&original) {
@@ -111,7 +111,7 @@ Your links that work. `client share --link NAME` makes one.")]
 pub struct Arguments {
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -147,7 +147,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     print_table(table, &[opened])
 }
 
-/// How often its pictures may still be seen.
+/// Formats the remaining views of a link's images.
 fn left(link: &OwnLink) -> String {
     let rights = || link.rights.values().filter(|right| !right.is_revoked);
     let of = |right: Option<&Right>| right.map_or(0, |right| right.left);

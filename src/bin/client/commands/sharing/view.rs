@@ -1,4 +1,4 @@
-//! `client view`: opens a locked picture for a user who has a right to it.
+//! `client view`: unseals an image for a user who has permission to view it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -34,12 +34,13 @@ the same as with --input.")]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: PicturesArgument,
-    /// Where the original goes: a file, a directory, or `-` for stdout [default: viewable_image with the original's extension, and the next number if there is one]
+    /// Output file or directory, or `-` for stdout [default: viewable_image with the original's extension, numbered if
+    /// it already exists]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
     pub force: Force,
-    /// Spend a leased view, without asking any node
+    /// Use a leased view without contacting the cluster
     #[arg(long)]
     pub offline: bool,
     #[command(flatten)]
@@ -68,7 +69,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let opened = RefCell::new(BTreeSet::new());
     let view = async |locked_at: &PathBuf| {
         let file = find(locked_at)?;
-        // Two copies of one picture are one view. The second would also wait for the first for ever.
+        // Two copies of the same image count as one view. The second would also deadlock waiting for the first.
         if !opened.borrow_mut().insert(file.image) {
             return Ok(format!("passed over {}: the same picture is among the others", locked_at.display()));
         }
@@ -78,16 +79,16 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     each(&several, "opened", async |locked_at| view(locked_at).await.map_err(|error| error.about(locked_at))).await
 }
 
-/// Who opens the pictures.
+/// The user who opens the images, and how their views are counted.
 enum Reader {
-    /// Somebody whose views the cluster counts.
+    /// The cluster counts the views.
     Counted(Box<Person>),
-    /// Somebody who spends leased views, and asks no node.
+    /// Uses leased views without contacting the cluster.
     Offline(Box<Identity>),
 }
 
 impl Reader {
-    /// `file` is one of the pictures; it tells the cluster.
+    /// `file` is any of the input images; it identifies the cluster.
     async fn of(file: &SealedFile, arguments: &Arguments, target: &TargetArguments) -> Result<Reader, CommandError> {
         let Arguments { user, offline, .. } = arguments;
         if *offline {
@@ -96,7 +97,7 @@ impl Reader {
         Ok(Reader::Counted(Box::new(user.open(target, None).await?)))
     }
 
-    /// Opens a picture, and returns the line to print.
+    /// Unseals an image and returns the status line.
     async fn view(&self, locked_at: &Path, place: Prepared<'_>) -> Result<String, CommandError> {
         let (place, bytes, left) = match self {
             Reader::Counted(person) => {
@@ -114,7 +115,7 @@ impl Reader {
     }
 }
 
-/// Says how many views are left, as in "2 of 3 views left".
+/// Formats the remaining views, e.g. "2 of 3 views left".
 pub fn left(right: Option<Right>) -> String {
     match right {
         Some(Right { left, granted, .. }) => format!("{left} of {} left", count(granted, "view", "views")),

@@ -1,4 +1,4 @@
-//! What an owner sees of the pictures: `client views` (who did what, and when), `images` and `audit verify`.
+//! Owner commands: `client views` (an image's audit log), `images` and `audit verify`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,14 +34,14 @@ pub struct ViewsArguments {
     pub about: AboutArguments,
 }
 
-/// A question about pictures.
+/// Arguments for commands that query images.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AboutArguments {
     #[command(flatten)]
     pub images: ImagesArgument,
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -57,7 +57,7 @@ one: `client views` shows it.")]
 pub struct ImagesArguments {
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -75,7 +75,7 @@ pub struct AuditArguments {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum AuditCommand {
-    /// Check that nothing was altered or left out, and that no view was lost or made up
+    /// Verify that no entry was altered or omitted and that the view counts are consistent
     #[command(before_help = "\
 Examples:
   client audit verify locked.png --user alice
@@ -96,7 +96,7 @@ pub async fn views(ViewsArguments { about }: &ViewsArguments, target: &TargetArg
     let entries = || audits.results.iter().flat_map(|(image, audit)| audit.iter().map(move |entry| (image, entry)));
     let named = entries().flat_map(|(_, entry)| [Some(entry.by), user_in(&entry.action)]).flatten();
     let names = person.names(named).await?;
-    // Only of several pictures the table has their names.
+    // The image column is shown only for multiple images.
     let first = usize::from(images.len() == 1);
     let table = |_| {
         let mut table = new_table();
@@ -120,7 +120,7 @@ pub async fn views(ViewsArguments { about }: &ViewsArguments, target: &TargetArg
     audits.summary("showed", "pictures")
 }
 
-/// Returns the user whom an action concerns.
+/// Returns the user that an action targets.
 const fn user_in(action: &ImageAction) -> Option<UserId> {
     match action {
         ImageAction::Grant { user, .. } | ImageAction::SetQuota { user, .. } | ImageAction::Revoke { user } => {
@@ -176,7 +176,8 @@ pub async fn images(arguments: &ImagesArguments, target: &TargetArguments) -> Re
     print_table(table, &[entries, ends])
 }
 
-/// Returns the name of the original and, since it may be locked several times for different people, that of the locked file.
+/// Returns the original's name and the sealed file's name, since an original may be sealed several times for different
+/// recipients.
 fn names_of(kept: &KeptPicture) -> String {
     let locked = kept.file.as_ref().and_then(|path| path.file_name()).map(|name| name.to_string_lossy().into_owned());
     let locked = locked.map_or_else(String::new, |locked| format!("\nin {}", locked.escape_debug()));
@@ -215,7 +216,7 @@ pub async fn audit(arguments: &AuditArguments, target: &TargetArguments) -> Resu
     verified.summary("checked", "pictures")
 }
 
-/// Fetches all that the cluster tells the owner about a picture.
+/// Fetches the cluster's full report on an image for its owner.
 async fn fetch_account(
     person: &Person,
     image: &Path,

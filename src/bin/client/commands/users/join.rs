@@ -1,4 +1,4 @@
-//! `client join`: become a user of a cluster on another machine, with the line that `client invite NAME` has printed there.
+//! `client join`: registers with a remote cluster using an invitation code from `client invite NAME`.
 
 use std::io::{self, BufRead, IsTerminal, Read, stdin};
 use std::path::{Path, PathBuf};
@@ -25,17 +25,17 @@ Examples:
 The line says where the cluster is and who you are. Your keys are made here and never leave this machine. From then on `client` finds the \
 cluster by itself.")]
 pub struct Arguments {
-    /// A file (mode 0600) with the line, or - for standard input [default: asks for the line, or reads what is piped in]
+    /// File (mode 0600) containing the invitation code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Put the keys under a passphrase
+    /// Protect the keys with a passphrase
     #[arg(long)]
     pub passphrase: bool,
     #[command(flatten)]
     pub keys: KeyArguments,
 }
 
-/// The longest text in which a line is looked for, in bytes.
+/// The maximum amount of input searched for an invitation code.
 const TEXT_LIMIT: u64 = 64 << 10;
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -46,7 +46,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let (keys, name) = (&arguments.keys, &*line.name);
     let store = keys.store()?;
     let mut newcomer = Newcomer { name, invitation: Some(secret_text(&line.secret)), passphrase: None };
-    // Keys that an interrupted call has left here have their passphrase already.
+    // Keys left by an interrupted join already have their passphrase.
     let has_keys = store.names(about.cluster_id)?.iter().any(|known| known == name);
     if !has_keys && (arguments.passphrase || keys.passphrase_file.is_some()) {
         newcomer.passphrase = Some(keys.new_passphrase(name)?);
@@ -59,7 +59,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     Ok(())
 }
 
-/// Says how later commands find the cluster. Others may come first, such as one that runs on this machine.
+/// Explains how later commands reach the cluster. Another cluster, such as a local one, may take precedence.
 fn how_to_call(line: &InvitationLine, target: &TargetArguments) -> String {
     let urls: Vec<String> = line.nodes.iter().map(|address| format!("https://{address}")).collect();
     match target.settings() {
@@ -71,7 +71,7 @@ fn how_to_call(line: &InvitationLine, target: &TargetArguments) -> String {
     }
 }
 
-/// Reads the invitation from the place that the user has named, or from the terminal.
+/// Reads the invitation from a file, a pipe or the terminal.
 fn line(file: Option<&Path>) -> Result<InvitationLine, CommandError> {
     let named = file.filter(|path| *path != Path::new("-"));
     let Some(path) = named else {
@@ -104,7 +104,8 @@ fn piped() -> Result<InvitationLine, CommandError> {
     String::from_utf8_lossy(&text).parse().map_err(no_invitation)
 }
 
-/// Asks for the line. What is pasted may be a whole mail, in which the line is broken: this reads on until the line is whole.
+/// Prompts for the invitation code. The pasted text may be an entire email with the code wrapped across lines, so this
+/// reads until the code is complete.
 fn typed() -> Result<InvitationLine, CommandError> {
     eprint!("Paste the line that you were sent: ");
     let mut text = Vec::new();
@@ -113,7 +114,7 @@ fn typed() -> Result<InvitationLine, CommandError> {
         stdin().lock().take(TEXT_LIMIT).read_until(b'\n', &mut text).map_err(unreadable)?;
         let read = String::from_utf8_lossy(&text).parse();
         let is_over = text.len() == before || text.len() as u64 > TEXT_LIMIT;
-        // What follows in the same paste is read at once.
+        // Consume the rest of the paste before prompting again.
         if read.is_err() && !is_over && has_more() {
             continue;
         }
@@ -125,12 +126,12 @@ fn typed() -> Result<InvitationLine, CommandError> {
         };
         eprint!("{what_is_wrong}, or press Enter: ");
     };
-    // The rest of a pasted mail must not become the next commands of the shell. If the terminal refuses, there is nothing else to do.
+    // Discard unread input, so that the shell does not execute the rest of a pasted email. Best effort.
     let _ = tcflush(stdin(), QueueSelector::IFlush);
     read.map_err(no_invitation)
 }
 
-/// Whether further pasted lines wait to be read.
+/// Whether more pasted input is waiting on stdin.
 fn has_more() -> bool {
     let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
     poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&moment)).is_ok_and(|ready| ready > 0)

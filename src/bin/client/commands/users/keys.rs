@@ -1,4 +1,4 @@
-//! `client keys`: replaces, exports and imports the keys of a user.
+//! `client keys`: rotates, exports, imports and resets a user's keys.
 
 use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Write, stdin};
@@ -31,30 +31,30 @@ pub struct Arguments {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Make new keys and put them in the place of the old ones
+    /// Replace your keys with new ones
     Rotate(UserArguments),
-    /// Write a copy of the keys, under their passphrase if they have one
+    /// Export your keys, protected by their passphrase if they have one
     Export {
-        /// Where the copy goes: a new file, which only you may read, or - for stdout
+        /// New file to write (readable only by you), or - for stdout
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
         #[command(flatten)]
         user: UserArguments,
     },
-    /// Take keys that were exported elsewhere
+    /// Import keys exported on another machine
     Import {
-        /// The copy, or - for stdin
+        /// Exported key file, or - for stdin
         #[arg(value_name = "FILE")]
         input: PathBuf,
         #[command(flatten)]
         keys: KeyArguments,
     },
-    /// Let somebody who has lost all keys register the same name again; for whoever administers
+    /// Let a user who lost their keys register the same name again (administrators only)
     Reset {
-        /// Name or id
+        /// User name or ID
         #[arg(value_name = "USER")]
         user: String,
-        /// Do not ask at the terminal
+        /// Skip the confirmation prompt
         #[arg(short, long)]
         yes: bool,
     },
@@ -72,7 +72,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
             let sink = Sink::check(output, Existing::Refuse)?;
             let Person { identity, about, .. } = user.open(target, None).await?;
             let mut copy = identity.file().clone();
-            // With this the other machine finds the cluster, too.
+            // Include the connection details, so that the other machine can find the cluster.
             copy.joined = user.keys.store()?.joined(about.cluster_id)?;
             let text = copy.text();
             match &sink {
@@ -98,7 +98,7 @@ async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), Co
     let no_such_user = || PeopleError::NoSuchUser { name: name.to_owned() };
     let user = cluster.user(None, fresh_id(), name).await?.ok_or_else(no_such_user)?;
     let name = &user.name;
-    // Scripts are not asked.
+    // Prompt only in interactive use.
     if !yes && stdin().is_terminal() {
         let consequence = format!("whoever registers as {name} next, within a week, is {name}, with all rights");
         agrees(&consequence, "Is it sure that the person who asks is the right one?").await?;

@@ -1,4 +1,4 @@
-//! `client users`, `invite` and `expel`: show the users, invite new ones, and shut one out.
+//! `client users`, `invite` and `expel`: list, invite and ban users.
 
 use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::support::identity::UserArguments;
 use crate::support::output::{Format, Room, date, json_line, new_table, print_line, print_table};
 use crate::support::target::TargetArguments;
 
-/// How often `client invite NAME` looks whether that user has joined.
+/// How often `client invite NAME` checks whether the user has joined.
 const LOOK: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, clap::Args)]
@@ -30,7 +30,7 @@ Examples:
 pub struct UsersArguments {
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -46,16 +46,16 @@ Examples:
 The line for bob registers him alone, once. It says where the cluster is, so he needs nothing else. Without a name, whoever has the secret \
 may register, once. Needs the admin token.")]
 pub struct InviteArguments {
-    /// Who is to join; nobody else can use the invitation
+    /// User to invite; no one else can use the invitation
     #[arg(value_name = "NAME", value_parser = name)]
     pub name: Option<String>,
-    /// Print a token that can only look, as Prometheus does, instead of an invitation
+    /// Print a read-only token, e.g. for Prometheus, instead of an invitation
     #[arg(long, alias = "metrics", conflicts_with = "name")]
     pub read_only: bool,
-    /// How long the invitation may be used
+    /// How long the invitation is valid
     #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = duration)]
     pub time: Duration,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -67,13 +67,13 @@ Examples:
 
 No request of that user is done any more, for good. Needs the admin token.")]
 pub struct ExpelArguments {
-    /// Name or id
+    /// User name or ID
     #[arg(value_name = "USER")]
     pub user: String,
-    /// Do not ask at the terminal
+    /// Skip the confirmation prompt
     #[arg(short, long)]
     pub yes: bool,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -103,7 +103,7 @@ pub async fn users(arguments: &UsersArguments, target: &TargetArguments) -> Resu
 async fn fetch_users(user: &UserArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
     if user.user.is_none() {
         match cluster.users(None, fresh_id()).await {
-            // These nodes refuse calls without a signature, so the call is repeated with the user's.
+            // The cluster requires authentication, so retry with a signed request.
             Err(error) if error.refusal() == Some(ProblemCode::Unauthorized) => {}
             asked => return Ok(asked?),
         }
@@ -127,7 +127,7 @@ pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Re
             "send this line to {name}, who types `client join` and pastes it; it registers {name} alone, once, until {}",
             date(invitation.until)
         );
-        // Scripts do not wait.
+        // Wait only in interactive use.
         return if stdout().is_terminal() { wait_for(name, &cluster, invitation.until).await } else { Ok(()) };
     }
     print_line(&invitation.invitation)?;
@@ -154,12 +154,12 @@ fn print_look_token(arguments: &InviteArguments, target: &TargetArguments) -> Re
     Ok(())
 }
 
-/// Waits until `name` has joined, and says so.
+/// Polls until `name` has joined or the invitation expires.
 async fn wait_for(name: &str, cluster: &Cluster, until: Date) -> Result<(), CommandError> {
     eprintln!("{name} has not joined yet; Ctrl-C ends the waiting, not the invitation");
     while unix_millis() < until.0 {
         sleep(LOOK).await;
-        // The nodes may restart meanwhile.
+        // Ignore errors: the nodes may be restarting.
         if let Ok(Some(_)) = cluster.user(None, fresh_id(), name).await {
             eprintln!("{name} has joined");
             return Ok(());
@@ -175,7 +175,7 @@ pub async fn expel(arguments: &ExpelArguments, target: &TargetArguments) -> Resu
     let cluster = target.open(None)?;
     let no_such_user = || PeopleError::NoSuchUser { name: arguments.user.clone() };
     let user = cluster.user(None, fresh_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
-    // Scripts are not asked.
+    // Prompt only in interactive use.
     if !arguments.yes && stdin().is_terminal() {
         let consequence =
             format!("{} will never open a picture again, and nobody opens the pictures of {0}", user.name);

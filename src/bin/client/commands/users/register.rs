@@ -1,4 +1,4 @@
-//! `client register`: become a user of the cluster.
+//! `client register`: creates a user account.
 
 use std::path::{Path, PathBuf};
 
@@ -24,18 +24,18 @@ Examples:
 The keys are made here and never leave this machine; the cluster gets their public halves. A cluster on another machine needs an \
 invitation.")]
 pub struct Arguments {
-    /// The name, which goes to the first who takes it
+    /// User name (first come, first served)
     #[arg(value_name = "NAME", value_parser = name)]
     pub name: String,
-    /// A file (mode 0600) with the secret that `client invite` printed
+    /// File (mode 0600) containing the secret printed by `client invite`
     #[arg(long, value_name = "FILE")]
     pub invitation_file: Option<PathBuf>,
-    /// Put the keys under a passphrase
+    /// Protect the keys with a passphrase
     #[arg(long)]
     pub passphrase: bool,
     #[command(flatten)]
     pub keys: KeyArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -44,7 +44,7 @@ pub fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
-/// Finds the invitation in a text: people may copy the whole sentence that `client invite` prints.
+/// Extracts the invitation from `text`, since users may paste the entire output of `client invite`.
 fn invitation_in(text: &str) -> Option<String> {
     let is_one = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == 24);
     text.split(|letter: char| letter.is_whitespace() || "\"'“”".contains(letter)).find(is_one).map(str::to_owned)
@@ -57,7 +57,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let about = identity_of(&cluster).await?;
     let store = keys.store()?;
     let mut newcomer = Newcomer { name, invitation, passphrase: None };
-    // Check first that the name can be registered, before the user types a passphrase.
+    // Check that the name can be registered before prompting for a passphrase.
     sharing::may_register(&cluster, &about, &store, &newcomer).await?;
     // `--passphrase-file` implies `--passphrase`.
     if arguments.passphrase || keys.passphrase_file.is_some() {
@@ -74,7 +74,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     Ok(())
 }
 
-/// Reads the secret from the file that `--invitation-file` names.
+/// Reads the invitation secret from the `--invitation-file`.
 fn invitation_of(path: &Path) -> Result<String, CommandError> {
     let text = read_secret(path)?;
     invitation_in(&text).ok_or_else(|| {
@@ -91,7 +91,7 @@ fn invitation_of(path: &Path) -> Result<String, CommandError> {
     })
 }
 
-/// Says what a new user should do at once.
+/// Reminds a new user to back up their keys.
 pub fn advise_copy(name: &str) {
     eprintln!(
         "now keep a copy of your keys elsewhere: `client keys export --user {name} -o {name}.toml`; pictures that are \

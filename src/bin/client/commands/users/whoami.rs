@@ -1,4 +1,4 @@
-//! `client whoami`: shows whose keys are on this machine, and whether the cluster accepts them.
+//! `client whoami`: shows the local identity and whether the cluster accepts its keys.
 
 use image_cloud_base::id::{ClusterId, UserId, UserKeyId};
 use image_cloud_client::api::fresh_id;
@@ -18,7 +18,7 @@ Examples:
 pub struct Arguments {
     #[command(flatten)]
     pub user: UserArguments,
-    /// Form of the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
 }
@@ -29,7 +29,7 @@ struct WhoamiResult {
     user: UserId,
     key: UserKeyId,
     cluster: ClusterId,
-    /// Whether these are the user's current keys in the cluster.
+    /// Whether the local keys match the user's current keys in the cluster.
     key_is_current: bool,
     is_expelled: bool,
     has_passphrase: bool,

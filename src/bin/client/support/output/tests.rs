@@ -1,4 +1,4 @@
-//! Tables of values, and tables that fit their terminals.
+//! Tests for value tables and for fitting tables to the terminal width.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn values_become_rows() {
     }
 }
 
-/// A narrow terminal first gets shorter words, then fewer columns, and only then wrapped cells.
+/// As the terminal narrows, text is abbreviated first, then columns are hidden, and only then are cells wrapped.
 #[test]
 fn a_table_fits_its_terminal() {
     let table = |room: Room| {

@@ -1,11 +1,11 @@
-//! Tests that frames find their disk blocks allocated.
+//! Tests for disk block preallocation.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use super::*;
 use crate::raft::types::{Entry, Payload};
 
-/// Puts an entry into a log that has no thread, and does the thread's work.
+/// Appends an entry and runs the write job inline, without a writer thread.
 fn write(log: &Shared, index: u64) {
     let entry = Entry { log_id: LogId::new_term_index(1, index), payload: Payload::Blank };
     log.state().put(Step::Entry(entry)).unwrap();
@@ -13,8 +13,8 @@ fn write(log: &Shared, index: u64) {
     log.carry_out(job);
 }
 
-/// Most syncs must write no metadata of the file, so the first frame also allocates blocks for later ones. It fills them with zeros, and
-/// does not make the file longer.
+/// Most syncs should write no file metadata, so the first frame preallocates blocks by writing zeros, without growing
+/// the file.
 #[test]
 fn later_frames_need_no_new_disk_blocks() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The table's rows for nodes that answer, that do not answer and that were not asked, and the messages around it.
+//! Tests for the status table: rows for reachable, unreachable and unqueried nodes, plus the heading and footer.
 
 use image_cloud_base::id::{Incarnation, Load, LogPosition, NodeId, Term};
 use image_cloud_base::protocol::cluster_version::Level;
@@ -110,7 +110,6 @@ fn without_coordinator(node: u16, term: u64, without_quorum_ms: u64) -> NodeRepo
     report
 }
 
-/// If there is no coordinator, the heading gives the reason in its place.
 #[test]
 fn the_heading_says_why_there_is_no_coordinator() {
     let without_quorum = Overview::of(&[without_coordinator(1, 4, 3_200), without_coordinator(2, 4, 2_900)]);
@@ -134,7 +133,7 @@ fn the_heading_says_why_there_is_no_coordinator() {
     let said = text(&Overview::of(&[report, answering(2, 40, (5, 2), Vec::new())]), None);
     let why = "\nnode 1 has had no coordinator for 3 s, as it cannot reach node 2: 10.0.0.2:9001 did not answer within 1500 ms";
     assert!(said.contains(why), "{said}");
-    // Two of five nodes are left. One still hears the other, which knows that it no longer leads.
+    // Two of five nodes remain. One still follows the other, which has already stepped down.
     let two_of_five = Overview::of(&[without_coordinator(1, 4, 3_200), answering(2, 40, (4, 1), Vec::new())]);
     assert!(
         text(&two_of_five, None).starts_with("coordinator: none confirmed, no quorum"),
@@ -143,7 +142,7 @@ fn the_heading_says_why_there_is_no_coordinator() {
     );
 }
 
-/// A node whose directory lost its data looks as if it were catching up, but the cluster never admits it by itself.
+/// A node that lost its data appears to be catching up, but the cluster never admits it automatically.
 #[test]
 fn the_command_that_admits_a_node_is_below_the_table() {
     let mut report = answering(2, 0, (4, 1), Vec::new());
@@ -154,14 +153,14 @@ fn the_command_that_admits_a_node_is_below_the_table() {
         assert_eq!(table.matches("client members").count(), 1, "{table}");
         assert!(!table.contains("\nnode 1"), "{table}");
     }
-    // A node that listens on all interfaces does not know the address at which others find it.
+    // A node bound to all interfaces does not know its externally reachable address.
     report.result.as_mut().unwrap().address = "0.0.0.0:8001".to_owned();
     report.address = "https://node-2:8001".to_owned();
     let table = text(&Overview::of(&[answering(1, 40, (4, 1), Vec::new()), report]), None);
     assert!(table.contains("`client members add 2 node-2:8001`"), "{table}");
 }
 
-/// The message lists the commands in the order in which they must run, with the node's address.
+/// The commands must appear in execution order and include the node's address.
 #[test]
 fn the_commands_for_an_older_copy_are_below_the_table() {
     let mut report = answering(2, 30, (4, 1), Vec::new());
@@ -175,7 +174,7 @@ fn the_commands_for_an_older_copy_are_below_the_table() {
     assert!(places.is_sorted(), "{table}");
 }
 
-/// A node that was removed is silent for good, and no member lists it among its peers.
+/// A removed node is permanently unreachable, and no member lists it as a peer.
 #[test]
 fn a_removed_node_that_is_still_configured_is_named_below_the_table() {
     let table = |peers: &[u16]| {
@@ -191,7 +190,7 @@ fn a_removed_node_that_is_still_configured_is_named_below_the_table() {
     assert!(!table(&[1, 2, 3]).contains("no member"), "{}", table(&[1, 2, 3]));
 }
 
-/// `members replace` needs a majority, so it is not advised when a majority has lost its data.
+/// `members replace` needs a quorum, so it is not suggested when a majority has lost its data.
 #[test]
 fn a_lost_majority_is_reported_below_the_table() {
     let mut survivor = without_coordinator(1, 4, 3_200);
@@ -204,7 +203,7 @@ fn a_lost_majority_is_reported_below_the_table() {
     assert!(!table.contains("client members replace 2"), "{table}");
 }
 
-/// A coordinator that is cut off still believes that it leads. For a second it does not even know that it has no majority.
+/// A partitioned coordinator still reports itself as leader, and takes about a second to detect the loss of quorum.
 #[test]
 fn only_one_node_leads() {
     for without_quorum_ms in [None, Some(6_000)] {
@@ -224,7 +223,7 @@ fn only_one_node_leads() {
     }
 }
 
-/// Cut links are in the table's text and in the JSON.
+/// Cut links appear in both the table output and the JSON.
 #[test]
 fn cut_links_are_listed_below_the_table() {
     let mut report = answering(1, 40, (4, 1), Vec::new());

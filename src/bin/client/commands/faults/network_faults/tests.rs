@@ -1,4 +1,4 @@
-//! Groups of nodes, and the faults that follow from them.
+//! Tests for node group parsing and link faults.
 
 use image_cloud_base::protocol::network_faults::LinkFault;
 
@@ -23,7 +23,6 @@ fn slashes_separate_groups() {
     assert_eq!(groups("3,1/2").to_string(), "1,3 / 2");
 }
 
-/// Each wrong way to write groups has an error of its own.
 #[test]
 fn wrong_groups_say_what_is_wrong() {
     for (text, part) in [
@@ -42,7 +41,6 @@ fn wrong_groups_say_what_is_wrong() {
     }
 }
 
-/// Both ends are told of a cut, but only the sender of a delay.
 #[test]
 fn a_cut_is_set_at_both_ends_and_a_delay_at_the_sender() {
     let mut faults = Faults::default();
@@ -55,7 +53,7 @@ fn a_cut_is_set_at_both_ends_and_a_delay_at_the_sender() {
     assert_eq!(faults.of(THREE), []);
 }
 
-/// A new partition replaces the cuts and leaves the delays; a new delay leaves the cuts.
+/// A new partition replaces the cuts but keeps the delays; a new delay keeps the cuts.
 #[test]
 fn cuts_and_delays_do_not_undo_one_another() {
     let mut faults = Faults::default();
@@ -68,7 +66,8 @@ fn cuts_and_delays_do_not_undo_one_another() {
     assert_eq!(faults.of(TWO), []);
 }
 
-/// A configured node that does not answer is known. An unknown address that does not answer is reported, whichever node it is.
+/// A configured node counts as known even if it is unreachable. An unreachable address without a node ID is reported
+/// separately.
 #[test]
 fn nodes_that_do_not_answer_are_known_and_unknown_ones_are_refused() {
     let present = Present::of(&[silent(Some(ONE)), silent(None)]);
