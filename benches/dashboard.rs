@@ -14,7 +14,7 @@ use std::time::Duration;
 use testkit::TestCluster;
 use tokio::time::sleep;
 
-use support::{argument, cpu_seconds, helped, machine, memory_mib, quantile, verdict};
+use support::{arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
 
 const HELP: &str = "\
 What an open live page costs the nodes and the demo.
@@ -23,76 +23,76 @@ cargo bench --bench page [-- OPTIONS]
   --pairs N       runs of the demo with and without an open page (7)
   --minutes N     how long the page of an idle cluster is open (1)";
 
-const EVERY: Duration = Duration::from_millis(500);
-const NODE_TARGET: f64 = 0.005;
-const DEMO_TARGET: f64 = 1.05;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const NODE_CPU_TARGET: f64 = 0.005;
+const DEMO_SLOWDOWN_TARGET: f64 = 1.05;
 
 #[tokio::main]
 async fn main() {
-    if helped(HELP) {
+    if print_help_if_requested(HELP) {
         return;
     }
-    let (pairs, minutes) = (argument("--pairs", 7), argument("--minutes", 1));
-    println!("{}", machine());
-    idle(Duration::from_secs(60 * minutes)).await;
+    let (pairs, minutes) = (arg_or("--pairs", 7), arg_or("--minutes", 1));
+    println!("{}", describe_machine());
+    bench_idle_cluster(Duration::from_secs(60 * minutes)).await;
     if pairs > 0 {
-        beside_the_demo(pairs).await;
+        bench_demo_overhead(pairs).await;
     }
 }
 
 /// Measures the cost of an open dashboard on an idle three-node cluster.
-async fn idle(time: Duration) {
+async fn bench_idle_cluster(duration: Duration) {
     let cluster = TestCluster::start(3, "").await;
     let mut command = cluster.client_command("dashboard --port 0");
     let mut dashboard = command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
     let mut lines = tokio::io::BufReader::new(dashboard.stdout.take().unwrap());
     let mut address = String::new();
     tokio::io::AsyncBufReadExt::read_line(&mut lines, &mut address).await.unwrap();
-    let spent = || cluster.pids().into_iter().map(cpu_seconds).sum::<f64>() / 3.0;
-    let before = spent();
-    sleep(time).await;
-    let alone = spent() - before;
+    let cpu_per_node = || cluster.pids().into_iter().map(cpu_seconds).sum::<f64>() / 3.0;
+    let before = cpu_per_node();
+    sleep(duration).await;
+    let baseline = cpu_per_node() - before;
 
-    let process = dashboard.id().unwrap();
-    let (asking, before) = (tokio::spawn(ask(address)), spent());
+    let pid = dashboard.id().unwrap();
+    let (poller, before) = (tokio::spawn(poll_page(address)), cpu_per_node());
     // By the midpoint, the dashboard's history buffer is full, so its memory should stop growing.
-    sleep(time / 2).await;
-    let at_first = memory_mib(process);
-    sleep(time / 2).await;
-    asking.abort();
-    let cost = (spent() - before - alone) / time.as_secs_f64();
-    let verdict = verdict("≤ 0.5 %", || cost <= NODE_TARGET);
+    sleep(duration / 2).await;
+    let midpoint_memory = memory_mib(pid);
+    sleep(duration / 2).await;
+    poller.abort();
+    let cost = (cpu_per_node() - before - baseline) / duration.as_secs_f64();
+    let verdict = format_verdict("≤ 0.5 %", || cost <= NODE_CPU_TARGET);
     println!("each node: {:.2} % of a core, {verdict}", cost * 100.0);
-    let seconds = time.as_secs();
+    let seconds = duration.as_secs();
     println!(
-        "its program: {at_first:.1} MiB after {} s, {:.1} MiB after {seconds} s",
+        "its program: {midpoint_memory:.1} MiB after {} s, {:.1} MiB after {seconds} s",
         seconds / 2,
-        memory_mib(process)
+        memory_mib(pid)
     );
 }
 
 /// Polls the dashboard as a browser would, until aborted.
-async fn ask(address: String) {
+async fn poll_page(address: String) {
     let (page, code) = address.trim().split_once('#').unwrap();
     let browser = reqwest::Client::builder().no_proxy().build().unwrap();
     let mut after = 0;
     loop {
-        let asked = browser.get(format!("{page}api/state?after={after}")).header("x-code", code).send().await;
-        if let Ok(answer) = asked {
-            let state: serde_json::Value = serde_json::from_slice(&answer.bytes().await.unwrap()).unwrap();
+        let result = browser.get(format!("{page}api/state?after={after}")).header("x-code", code).send().await;
+        if let Ok(response) = result {
+            let state: serde_json::Value = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
             let last = state["frames"].as_array().unwrap().last();
             after = last.map_or(after, |frame| frame["number"].as_u64().unwrap());
         }
-        sleep(EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Compares the demo's load duration with and without an open dashboard.
-async fn beside_the_demo(pairs: usize) {
+async fn bench_demo_overhead(pairs: usize) {
     let directory = tempfile::tempdir().unwrap();
     let mut ratios = Vec::new();
     for pair in 0..pairs {
-        let run = async |is_open| demo(directory.path().join(format!("{pair}-{is_open}")).as_path(), is_open).await;
+        let run = async |is_open| run_demo(directory.path().join(format!("{pair}-{is_open}")).as_path(), is_open).await;
         // Alternate the order so that neither variant always runs first.
         let (open, closed) = match pair % 2 {
             0 => (run(true).await, run(false).await),
@@ -105,26 +105,29 @@ async fn beside_the_demo(pairs: usize) {
         ratios.push(open / closed);
     }
     let median = quantile(&ratios, 0.5);
-    println!("the demo beside an open page: {median:.3} of its time, {}", verdict("≤ 1.05", || median <= DEMO_TARGET));
+    println!(
+        "the demo beside an open page: {median:.3} of its time, {}",
+        format_verdict("≤ 1.05", || median <= DEMO_SLOWDOWN_TARGET)
+    );
 }
 
 /// Runs the demo and returns the duration of its load in seconds.
-async fn demo(out: &Path, is_open: bool) -> f64 {
+async fn run_demo(out: &Path, is_open: bool) -> f64 {
     let mut command = Command::new(env!("CARGO_BIN_EXE_demo"));
     command.args(["--failures", "none", "--exit", "--no-progress", "--seed", "42", "--out"]).arg(out);
-    let mut demo = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let stderr = BufReader::new(demo.stderr.take().unwrap());
-    let mut asking = None;
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let stderr = BufReader::new(child.stderr.take().unwrap());
+    let mut poller = None;
     for line in stderr.lines() {
         let line = line.unwrap();
         if let Some(address) = line.split_whitespace().find(|word| word.starts_with("http://") && is_open) {
-            asking = Some(tokio::spawn(ask(address.to_owned())));
+            poller = Some(tokio::spawn(poll_page(address.to_owned())));
         }
     }
-    assert!(demo.wait_with_output().unwrap().status.success());
-    assert_eq!(asking.is_some(), is_open, "the demo has told no address");
-    if let Some(asking) = asking {
-        asking.abort();
+    assert!(child.wait_with_output().unwrap().status.success());
+    assert_eq!(poller.is_some(), is_open, "the demo has told no address");
+    if let Some(poller) = poller {
+        poller.abort();
     }
     let report: serde_json::Value = serde_json::from_slice(&std::fs::read(out.join("report.json")).unwrap()).unwrap();
     report["totals"]["duration_s"].as_f64().unwrap()

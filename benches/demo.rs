@@ -20,11 +20,11 @@ use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::{Bytes, BytesMut};
 use image_cloud_base::time::now;
-use image_cloud_demo::images::{self, Picture};
-use image_cloud_demo::request_plan::{Plan, WorkMix};
-use image_cloud_image::{ClusterId, ClusterKey, DataKey, ImageNonce, Limits, Scratch, SealKeys, SealOptions, seal};
+use image_cloud_demo::images::{self, InputImage};
+use image_cloud_demo::request_plan::{LoadPlan, WorkMix};
+use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, Limits, SealKeys, SealOptions, seal};
 
-use support::{argument, helped, machine, quantile, verdict};
+use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
 
 const HELP: &str = "\
 The demo beside its floor: the same seals in a bare loop, and the same bytes through a bare server.
@@ -35,65 +35,70 @@ cargo bench --bench demo [-- OPTIONS]
   --requests N    of each client (200)";
 
 const SEED: u64 = 42;
-const TARGET: f64 = 0.7;
+const TARGET_RATIO: f64 = 0.7;
 
 fn main() {
-    if helped(HELP) {
+    if print_help_if_requested(HELP) {
         return;
     }
-    let (rounds, clients, requests) = (argument("--rounds", 3), argument("--clients", 50), argument("--requests", 200));
+    let (rounds, clients, requests) = (arg_or("--rounds", 3), arg_or("--clients", 50), arg_or("--requests", 200));
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let pictures = images::make(SEED).unwrap();
-    let plan = Plan {
+    let images = images::generate(SEED).unwrap();
+    let plan = LoadPlan {
         seed: SEED,
         run_id: String::new(),
         clients,
         requests_each: requests,
         mix: WorkMix::Seal,
-        pictures: pictures.len(),
+        pictures: images.len(),
         labelled: Vec::new(),
     };
     let jobs: Vec<usize> = (0..requests)
-        .flat_map(|turn| (0..clients).map(move |client| (client, turn)))
-        .map(|(client, turn)| plan.request(client, turn).picture)
+        .flat_map(|request_index| (0..clients).map(move |client| (client, request_index)))
+        .map(|(client, request_index)| plan.request(client, request_index).picture)
         .collect();
-    println!("{}; {} seals by {clients} clients, {rounds} rounds, seed {SEED}", machine(), jobs.len());
+    println!("{}; {} seals by {clients} clients, {rounds} rounds, seed {SEED}", describe_machine(), jobs.len());
 
     let directory = tempfile::tempdir().unwrap();
-    let sizes: Vec<usize> = pictures.iter().map(|picture| seal_one(picture, &mut Scratch::default()).len()).collect();
-    let exchange = Exchange::start(cores, sizes.iter().copied().max().unwrap());
-    let (mut loads, mut seals, mut transfers, mut ratios) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let sizes: Vec<usize> = images.iter().map(|image| seal_one(image, &mut BufferPool::default()).len()).collect();
+    let baseline = HttpBaseline::start(cores, sizes.iter().copied().max().unwrap());
+    let (mut demo_times, mut seal_times, mut transfer_times, mut ratios) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 1..=rounds {
-        let load = demo(&directory.path().join(round.to_string()), clients, requests);
-        let sealing = seal_all(&pictures, &jobs, cores);
-        let transfer = exchange.transfer_all(&pictures, &sizes, &jobs, clients as usize);
-        let ratio = (sealing + transfer) / load;
+        let demo_secs = run_demo(&directory.path().join(round.to_string()), clients, requests);
+        let seal_secs = seal_all(&images, &jobs, cores);
+        let transfer_secs = baseline.transfer_all(&images, &sizes, &jobs, clients as usize);
+        let ratio = (seal_secs + transfer_secs) / demo_secs;
         println!(
-            "round {round}: demo {load:.2} s ({:.0} requests/s), seals {sealing:.2} s, transfers {transfer:.2} s, ratio {ratio:.2}",
-            jobs.len() as f64 / load
+            "round {round}: demo {demo_secs:.2} s ({:.0} requests/s), seals {seal_secs:.2} s, transfers {transfer_secs:.2} s, ratio {ratio:.2}",
+            jobs.len() as f64 / demo_secs
         );
-        loads.push(load);
-        seals.push(sealing);
-        transfers.push(transfer);
+        demo_times.push(demo_secs);
+        seal_times.push(seal_secs);
+        transfer_times.push(transfer_secs);
         ratios.push(ratio);
     }
-    exchange.stop();
-    println!("demo, s                  {}", spread(&loads));
-    println!("(a) seals alone, s       {}", spread(&seals));
-    println!("(b) transfers alone, s   {}", spread(&transfers));
+    baseline.stop();
+    println!("demo, s                  {}", format_spread(&demo_times));
+    println!("(a) seals alone, s       {}", format_spread(&seal_times));
+    println!("(b) transfers alone, s   {}", format_spread(&transfer_times));
     let median = quantile(&ratios, 0.5);
-    println!("ratio (a + b) / demo     {}  {}", spread(&ratios), verdict(&format!("≥ {TARGET}"), || median >= TARGET));
+    println!(
+        "ratio (a + b) / demo     {}  {}",
+        format_spread(&ratios),
+        format_verdict(&format!("≥ {TARGET_RATIO}"), || median >= TARGET_RATIO)
+    );
 }
 
 /// Formats samples as `median [min–max]`.
-fn spread(samples: &[f64]) -> String {
+fn format_spread(samples: &[f64]) -> String {
     format!("{:.2} [{:.2}–{:.2}]", quantile(samples, 0.5), quantile(samples, 0.0), quantile(samples, 1.0))
 }
 
 // Demo
 
 /// Runs the demo and returns the duration of its load in seconds.
-fn demo(out: &Path, clients: u32, requests: u32) -> f64 {
+fn run_demo(out: &Path, clients: u32, requests: u32) -> f64 {
     let output = Command::new(env!("CARGO_BIN_EXE_demo"))
         .args(["--failures", "none", "--verify", "none", "--exit", "--no-progress", "--op", "seal"])
         .args(["--seed", &SEED.to_string(), "--clients", &clients.to_string(), "--requests", &requests.to_string()])
@@ -111,27 +116,27 @@ fn demo(out: &Path, clients: u32, requests: u32) -> f64 {
 
 // Baseline (a): sealing
 
-fn seal_one(picture: &Picture, scratch: &mut Scratch) -> Vec<u8> {
+fn seal_one(image: &InputImage, scratch: &mut BufferPool) -> Vec<u8> {
     let keys = SealKeys {
         cluster_key: ClusterKey::new([1; 32]),
         cluster_id: ClusterId([2; 32]),
         image_nonce: ImageNonce([3; 32]),
         data_key: DataKey([4; 32]),
     };
-    seal(&picture.bytes, &picture.name, &keys, &SealOptions::default(), &Limits::default(), scratch).unwrap()
+    seal(&image.bytes, &image.name, &keys, &SealOptions::default(), &Limits::default(), scratch).unwrap()
 }
 
 /// Seals every job's image using all cores and returns the elapsed seconds.
-fn seal_all(pictures: &[Picture], jobs: &[usize], cores: usize) -> f64 {
+fn seal_all(images: &[InputImage], jobs: &[usize], cores: usize) -> f64 {
     let next = AtomicUsize::new(0);
     let start = now();
     std::thread::scope(|scope| {
         for _ in 0..cores {
             scope.spawn(|| {
-                let mut scratch = Scratch::default();
+                let mut scratch = BufferPool::default();
                 while let Some(&job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let file = seal_one(&pictures[job], &mut scratch);
-                    scratch.give_back(file);
+                    let file = seal_one(&images[job], &mut scratch);
+                    scratch.recycle(file);
                 }
             });
         }
@@ -143,28 +148,28 @@ fn seal_all(pictures: &[Picture], jobs: &[usize], cores: usize) -> f64 {
 
 /// An in-process HTTP server and its clients. The server reads the request body and responds with the number of bytes
 /// given in the query.
-struct Exchange {
+struct HttpBaseline {
     url: String,
     server: ServerHandle,
-    clients: tokio::runtime::Runtime,
+    client_runtime: tokio::runtime::Runtime,
 }
 
 #[derive(serde::Deserialize)]
-struct Wanted {
+struct SizeQuery {
     bytes: usize,
 }
 
-impl Exchange {
-    fn start(cores: usize, longest: usize) -> Exchange {
-        let answer = Bytes::from(vec![7; longest]);
-        let (sender, started) = mpsc::channel();
+impl HttpBaseline {
+    fn start(cores: usize, max_response_len: usize) -> HttpBaseline {
+        let payload = Bytes::from(vec![7; max_response_len]);
+        let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             actix_web::rt::System::new().block_on(async move {
-                let handler = move |wanted: web::Query<Wanted>, body: Bytes| {
-                    let answer = answer.slice(..wanted.bytes);
+                let handler = move |query: web::Query<SizeQuery>, body: Bytes| {
+                    let payload = payload.slice(..query.bytes);
                     async move {
                         assert!(!body.is_empty());
-                        HttpResponse::Ok().body(answer)
+                        HttpResponse::Ok().body(payload)
                     }
                 };
                 let app = move || {
@@ -177,19 +182,20 @@ impl Exchange {
                 server.await.unwrap();
             });
         });
-        let (url, server) = started.recv().unwrap();
-        let clients = tokio::runtime::Builder::new_multi_thread().worker_threads(cores).enable_all().build().unwrap();
-        Exchange { url, server, clients }
+        let (url, server) = receiver.recv().unwrap();
+        let client_runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(cores).enable_all().build().unwrap();
+        HttpBaseline { url, server, client_runtime }
     }
 
     /// Transfers every job's bytes with `in_flight` concurrent requests and returns the elapsed seconds.
-    fn transfer_all(&self, pictures: &[Picture], sizes: &[usize], jobs: &[usize], in_flight: usize) -> f64 {
+    fn transfer_all(&self, images: &[InputImage], sizes: &[usize], jobs: &[usize], in_flight: usize) -> f64 {
         let jobs: Arc<[(Bytes, String, usize)]> = jobs
             .iter()
-            .map(|&job| (pictures[job].bytes.clone(), format!("{}?bytes={}", self.url, sizes[job]), sizes[job]))
+            .map(|&job| (images[job].bytes.clone(), format!("{}?bytes={}", self.url, sizes[job]), sizes[job]))
             .collect();
         // Match the client library's settings.
-        let connections = reqwest::Client::builder()
+        let http = reqwest::Client::builder()
             .http1_only()
             .no_proxy()
             .tcp_nodelay(true)
@@ -198,14 +204,14 @@ impl Exchange {
             .build()
             .unwrap();
         let next = Arc::new(AtomicUsize::new(0));
-        self.clients.block_on(async {
+        self.client_runtime.block_on(async {
             let start = now();
             let mut workers = tokio::task::JoinSet::new();
             for _ in 0..in_flight {
-                let (jobs, next, connections) = (jobs.clone(), next.clone(), connections.clone());
+                let (jobs, next, http) = (jobs.clone(), next.clone(), http.clone());
                 workers.spawn(async move {
                     while let Some((image, url, size)) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                        let mut response = connections.post(url).body(image.clone()).send().await.unwrap();
+                        let mut response = http.post(url).body(image.clone()).send().await.unwrap();
                         let mut body = BytesMut::with_capacity(*size);
                         while let Some(chunk) = response.chunk().await.unwrap() {
                             body.extend_from_slice(&chunk);
@@ -222,6 +228,6 @@ impl Exchange {
     }
 
     fn stop(self) {
-        self.clients.block_on(self.server.stop(false));
+        self.client_runtime.block_on(self.server.stop(false));
     }
 }

@@ -23,17 +23,17 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use image_cloud_base::config::LimitNumbers;
+use image_cloud_base::config::LimitsConfig;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::{Listed, route as kv};
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::protocol::kv::{ListResponse, route as kv};
+use image_cloud_base::time::{MonotonicTime, now};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use testkit::{TestCluster, picture, wait_for};
+use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::LocalSet;
 
-use support::{argument, helped, machine, memory_mib, quantile, verdict};
+use support::{arg_or, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
 
 const HELP: &str = "\
 Overload: ten times as many requests in flight as may wait, open model.
@@ -48,42 +48,42 @@ cargo bench --bench overload [-- OPTIONS]
 
 /// Image workers per node, and queued jobs per worker. The job limit also counts running jobs.
 const WORKERS: usize = 2;
-const WAITING: usize = 32;
+const QUEUED_PER_WORKER: usize = 32;
 
 /// Requests in flight, as a multiple of the limit.
-const TIMES: usize = 10;
+const OVERLOAD_FACTOR: usize = 10;
 
 const VALUE_BYTES: usize = 256;
 
 /// How long to wait for in-flight requests at the end of the run.
-const REST: Duration = Duration::from_secs(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn main() {
-    if helped(HELP) {
+    if print_help_if_requested(HELP) {
         return;
     }
-    let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, maximum: files.maximum }).unwrap();
-    println!("{}; 3 nodes, all requests to the leader, no TLS to the client", machine());
-    let what: String = argument("--what", "writes,jobs".to_owned());
+    let fd_limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: fd_limit.maximum, maximum: fd_limit.maximum }).unwrap();
+    println!("{}; 3 nodes, all requests to the leader, no TLS to the client", describe_machine());
+    let selection: String = arg_or("--what", "writes,jobs".to_owned());
     let cores = std::thread::available_parallelism().unwrap().get() as u32;
-    let limits: String = argument("--limit", (LimitNumbers::WAITING_WRITES_PER_CORE * cores).to_string());
+    let limits: String = arg_or("--limit", (LimitsConfig::WAITING_WRITES_PER_CORE * cores).to_string());
     let limits: Vec<usize> = limits.split(',').map(|limit| limit.parse().unwrap()).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    for kind in what.split(',') {
-        let kinds: Vec<Kind> = match kind {
-            "writes" => limits.iter().map(|limit| Kind::writes(*limit)).collect(),
-            "jobs" => vec![Kind::jobs()],
+    for name in selection.split(',') {
+        let workloads: Vec<Workload> = match name {
+            "writes" => limits.iter().map(|limit| Workload::writes(*limit)).collect(),
+            "jobs" => vec![Workload::jobs()],
             other => panic!("--what {other}: writes or jobs"),
         };
-        for kind in kinds {
-            LocalSet::new().block_on(&runtime, overload(&kind));
+        for workload in workloads {
+            LocalSet::new().block_on(&runtime, run_overload(&workload));
         }
     }
 }
 
 /// A request type and its queue limit.
-struct Kind {
+struct Workload {
     name: &'static str,
     /// The queue limit. For jobs, it includes running jobs.
     limit: usize,
@@ -93,16 +93,21 @@ struct Kind {
     image: Option<Vec<u8>>,
 }
 
-impl Kind {
-    fn writes(limit: usize) -> Kind {
-        Kind { name: "writes", limit, clients: argument("--clients", 4 * limit), image: None }
+impl Workload {
+    fn writes(limit: usize) -> Workload {
+        Workload { name: "writes", limit, clients: arg_or("--clients", 4 * limit), image: None }
     }
 
-    fn jobs() -> Kind {
-        Kind { name: "jobs", limit: WORKERS * (1 + WAITING), clients: 2 * WORKERS, image: Some(picture(1)) }
+    fn jobs() -> Workload {
+        Workload {
+            name: "jobs",
+            limit: WORKERS * (1 + QUEUED_PER_WORKER),
+            clients: 2 * WORKERS,
+            image: Some(test_png(1)),
+        }
     }
 
-    fn request(&self, host: &str, number: u64) -> Vec<u8> {
+    fn build_request(&self, host: &str, number: u64) -> Vec<u8> {
         let mut head = String::new();
         let (method, path, body) = match &self.image {
             None => ("PUT", format!("{}/{number:09}", kv::KV), &[b'v'; VALUE_BYTES][..]),
@@ -147,13 +152,13 @@ impl Connection {
             };
             self.is_closed = header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
             let length = header("content-length").and_then(|value| value.parse().ok());
-            let mut rest = (head + 4 + length.unwrap_or(0usize)).saturating_sub(self.buffer.len());
-            while rest > 0 {
+            let mut remaining = (head + 4 + length.unwrap_or(0usize)).saturating_sub(self.buffer.len());
+            while remaining > 0 {
                 if status == 200 {
                     self.buffer.clear();
                 }
                 let read = self.stream.read_buf(&mut self.buffer).await?;
-                rest = rest.checked_sub(read).filter(|_| read > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+                remaining = remaining.checked_sub(read).filter(|_| read > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
             }
             return Ok(status);
         }
@@ -169,137 +174,138 @@ impl Connection {
 
 /// Results of the open-loop phase.
 #[derive(Default)]
-struct Seen {
+struct OpenLoopStats {
     /// IDs of successful requests.
-    done: Vec<u64>,
-    done_ms: Vec<f64>,
+    succeeded: Vec<u64>,
+    success_ms: Vec<f64>,
     /// Requests that succeeded within the measurement window.
-    in_time: usize,
+    succeeded_in_window: usize,
     /// IDs of rejected requests.
-    refused: Vec<u64>,
-    refused_ms: Vec<f64>,
+    rejected: Vec<u64>,
+    rejection_ms: Vec<f64>,
     /// Requests that got any other response, or none.
     other: usize,
     /// Requests that were never sent because no connection was idle.
     unsent: usize,
     in_flight: usize,
-    most_in_flight: usize,
+    max_in_flight: usize,
 }
 
-async fn overload(kind: &Kind) {
-    let more = format!(
-        "[limits]\nwaiting_writes = {}\n[jobs]\nworkers = {WORKERS}\nwaiting_per_worker = {WAITING}\n",
-        kind.limit
+async fn run_overload(workload: &Workload) {
+    let extra_config = format!(
+        "[limits]\nwaiting_writes = {}\n[jobs]\nworkers = {WORKERS}\nwaiting_per_worker = {QUEUED_PER_WORKER}\n",
+        workload.limit
     );
-    let mut cluster = TestCluster::configure(3, &more);
-    cluster.program = argument("--program", cluster.program.clone());
+    let mut cluster = TestCluster::configure(3, &extra_config);
+    cluster.binary = arg_or("--program", cluster.binary.clone());
     (1..=3).for_each(|node| cluster.spawn(node));
-    let leader = cluster.settled().await.node.0;
+    let leader = cluster.wait_until_stable().await.node.0;
     let address = cluster.http_address(leader).to_string();
-    let seconds = Duration::from_secs_f64(argument("--seconds", 5.0));
+    let duration = Duration::from_secs_f64(arg_or("--seconds", 5.0));
 
-    capacity(kind, &address, Duration::from_secs(1), 0).await;
-    let (capacity, turned_away, first) = capacity(kind, &address, seconds, 100_000_000).await;
+    measure_capacity(workload, &address, Duration::from_secs(1), 0).await;
+    let (capacity, rejected, first_id) = measure_capacity(workload, &address, duration, 100_000_000).await;
     let pids = cluster.pids();
-    let before = pids.iter().map(|pid| memory_mib(*pid)).fold(0.0, f64::max);
-    let first = heedful(kind, &address, capacity, seconds, first).await;
-    let rate = capacity * argument("--rate", 2.0);
-    let (seen, most) = open_model(kind, &address, rate, seconds, first, &pids).await;
+    let memory_before = pids.iter().map(|pid| memory_mib(*pid)).fold(0.0, f64::max);
+    let first_id = run_with_backoff(workload, &address, capacity, duration, first_id).await;
+    let rate = capacity * arg_or("--rate", 2.0);
+    let (stats, peak_memory) = run_open_loop(workload, &address, rate, duration, first_id, &pids).await;
 
-    let goodput = seen.in_time as f64 / seconds.as_secs_f64();
-    let connections = TIMES * kind.limit;
+    let goodput = stats.succeeded_in_window as f64 / duration.as_secs_f64();
+    let connections = OVERLOAD_FACTOR * workload.limit;
     println!(
         "\n{}: limit {}, {connections} at once, then {rate:.0}/s, {:.1} times what {} clients get done",
-        kind.name,
-        kind.limit,
+        workload.name,
+        workload.limit,
         rate / capacity,
-        kind.clients
+        workload.clients
     );
     println!(
-        "  capacity {capacity:.0}/s ({turned_away} refused), goodput {goodput:.0}/s: ratio {:.2}, {}",
+        "  capacity {capacity:.0}/s ({rejected} refused), goodput {goodput:.0}/s: ratio {:.2}, {}",
         goodput / capacity,
-        verdict(">= 0.8", || goodput >= 0.8 * capacity)
+        format_verdict(">= 0.8", || goodput >= 0.8 * capacity)
     );
-    let refused = |share| at(&seen.refused_ms, share);
+    let rejection_latency = |fraction| quantile_or_zero(&stats.rejection_ms, fraction);
     println!(
         "  refused {} (p50 {:.1}, p99 {:.1}, worst {:.1} ms), {}",
-        seen.refused.len(),
-        refused(0.5),
-        refused(0.99),
-        refused(1.0),
+        stats.rejected.len(),
+        rejection_latency(0.5),
+        rejection_latency(0.99),
+        rejection_latency(1.0),
         // An overloaded cluster that sheds no load makes every request wait. That is worse than rejecting some, so it
         // misses the target.
-        verdict("p99 <= 50 ms", || refused(0.99) <= 50.0 && !(seen.refused.is_empty() && seen.unsent > 0))
+        format_verdict("p99 <= 50 ms", || rejection_latency(0.99) <= 50.0
+            && !(stats.rejected.is_empty() && stats.unsent > 0))
     );
     println!(
         "  done {} (p50 {:.1}, p99 {:.1} ms); other answers {}; not sent, as all connections were in use, {}; most in flight {}",
-        seen.done.len(),
-        at(&seen.done_ms, 0.5),
-        at(&seen.done_ms, 0.99),
-        seen.other,
-        seen.unsent,
-        seen.most_in_flight
+        stats.succeeded.len(),
+        quantile_or_zero(&stats.success_ms, 0.5),
+        quantile_or_zero(&stats.success_ms, 0.99),
+        stats.other,
+        stats.unsent,
+        stats.max_in_flight
     );
-    println!("  memory of the largest node {before:.0} MiB before, {most:.0} MiB at most");
-    if kind.image.is_none() {
-        nothing_is_lost(&cluster, leader, &seen).await;
+    println!("  memory of the largest node {memory_before:.0} MiB before, {peak_memory:.0} MiB at most");
+    if workload.image.is_none() {
+        verify_writes(&cluster, leader, &stats).await;
         println!("  every acknowledged write is there, no refused one is");
     }
 }
 
 /// Returns the quantile, or zero if there are no samples.
-fn at(latencies: &[f64], share: f64) -> f64 {
-    if latencies.is_empty() { 0.0 } else { quantile(latencies, share) }
+fn quantile_or_zero(latencies: &[f64], fraction: f64) -> f64 {
+    if latencies.is_empty() { 0.0 } else { quantile(latencies, fraction) }
 }
 
 /// Measures closed-loop throughput in requests per second. Also returns the number of rejections and the next unused
 /// request ID.
-async fn capacity(kind: &Kind, address: &str, time: Duration, first: u64) -> (f64, usize, u64) {
-    let end = now() + time;
-    let clients = (0..kind.clients as u64).map(async |client| {
+async fn measure_capacity(workload: &Workload, address: &str, duration: Duration, first_id: u64) -> (f64, usize, u64) {
+    let end = now() + duration;
+    let clients = (0..workload.clients as u64).map(async |client| {
         let mut connection = Connection::open(address).await;
-        let (mut done, mut refused) = (0u64, 0);
+        let (mut succeeded, mut rejected) = (0u64, 0);
         while now() < end {
-            let request = kind.request(address, first + client * 100_000 + done);
+            let request = workload.build_request(address, first_id + client * 100_000 + succeeded);
             match connection.call(&request).await.unwrap() {
-                200 => done += 1,
-                503 => refused += 1,
+                200 => succeeded += 1,
+                503 => rejected += 1,
                 other => panic!("an answer {other}"),
             }
             if connection.is_closed {
                 connection = Connection::open(address).await;
             }
         }
-        (done, refused)
+        (succeeded, rejected)
     });
-    let (done, refused): (Vec<u64>, Vec<usize>) = futures::future::join_all(clients).await.into_iter().unzip();
-    (done.iter().sum::<u64>() as f64 / time.as_secs_f64(), refused.iter().sum(), first + 100_000_000)
+    let (succeeded, rejected): (Vec<u64>, Vec<usize>) = futures::future::join_all(clients).await.into_iter().unzip();
+    (succeeded.iter().sum::<u64>() as f64 / duration.as_secs_f64(), rejected.iter().sum(), first_id + 100_000_000)
 }
 
 /// Runs ten times as many closed-loop clients as the queue limit, each honoring the server's retry delay. The
 /// one-second ramp-up is not measured. Returns the next unused request ID.
-async fn heedful(kind: &Kind, address: &str, capacity: f64, time: Duration, first: u64) -> u64 {
-    let callers = TIMES * kind.limit;
-    let begin = now() + Duration::from_secs(1);
-    let end = begin + time;
-    let each = (0..callers as u64).map(async |caller| {
-        tokio::time::sleep(Duration::from_secs_f64(caller as f64 / callers as f64)).await;
+async fn run_with_backoff(workload: &Workload, address: &str, capacity: f64, duration: Duration, first_id: u64) -> u64 {
+    let client_count = OVERLOAD_FACTOR * workload.limit;
+    let window_start = now() + Duration::from_secs(1);
+    let end = window_start + duration;
+    let clients = (0..client_count as u64).map(async |client| {
+        tokio::time::sleep(Duration::from_secs_f64(client as f64 / client_count as f64)).await;
         let mut connection = Connection::open(address).await;
-        let (mut number, mut begun) = (first + caller * 10_000, now());
-        let (mut done_ms, mut refused_ms) = (Vec::new(), Vec::new());
+        let (mut number, mut first_sent) = (first_id + client * 10_000, now());
+        let (mut success_ms, mut rejection_ms) = (Vec::new(), Vec::new());
         while now() < end {
             let sent = now();
-            let answer = connection.call(&kind.request(address, number)).await;
-            let answered = now();
-            let counts = (begin..end).contains(&answered);
-            let took = |from| answered.since(from).as_secs_f64() * 1000.0;
-            match answer {
+            let result = connection.call(&workload.build_request(address, number)).await;
+            let finished = now();
+            let is_in_window = (window_start..end).contains(&finished);
+            let millis_since = |from| finished.since(from).as_secs_f64() * 1000.0;
+            match result {
                 Ok(200) => {
-                    done_ms.extend(counts.then(|| took(begun)));
-                    (number, begun) = (number + 1, answered);
+                    success_ms.extend(is_in_window.then(|| millis_since(first_sent)));
+                    (number, first_sent) = (number + 1, finished);
                 }
                 Ok(503) => {
-                    refused_ms.extend(counts.then(|| took(sent)));
+                    rejection_ms.extend(is_in_window.then(|| millis_since(sent)));
                     tokio::time::sleep(connection.retry_after()).await;
                 }
                 // A node that rejects an image may close the connection before the upload finishes.
@@ -309,82 +315,89 @@ async fn heedful(kind: &Kind, address: &str, capacity: f64, time: Duration, firs
                 connection = Connection::open(address).await;
             }
         }
-        (done_ms, refused_ms)
+        (success_ms, rejection_ms)
     });
-    let (done, refused): (Vec<_>, Vec<_>) = futures::future::join_all(each).await.into_iter().unzip();
-    let (done, refused) = (done.concat(), refused.concat());
-    let goodput = done.len() as f64 / time.as_secs_f64();
+    let (succeeded, rejected): (Vec<_>, Vec<_>) = futures::future::join_all(clients).await.into_iter().unzip();
+    let (succeeded, rejected) = (succeeded.concat(), rejected.concat());
+    let goodput = succeeded.len() as f64 / duration.as_secs_f64();
     println!(
-        "\n{}: limit {}, {callers} callers who come again when they are told to
+        "\n{}: limit {}, {client_count} callers who come again when they are told to
   goodput {goodput:.0}/s: {:.2} of the capacity, {}
   refused {} (p50 {:.1}, p99 {:.1} ms), {}; done after p50 {:.0}, p99 {:.0} ms",
-        kind.name,
-        kind.limit,
+        workload.name,
+        workload.limit,
         goodput / capacity,
-        verdict(">= 0.8", || goodput >= 0.8 * capacity),
-        refused.len(),
-        at(&refused, 0.5),
-        at(&refused, 0.99),
-        verdict("p99 <= 50 ms", || at(&refused, 0.99) <= 50.0),
-        at(&done, 0.5),
-        at(&done, 0.99),
+        format_verdict(">= 0.8", || goodput >= 0.8 * capacity),
+        rejected.len(),
+        quantile_or_zero(&rejected, 0.5),
+        quantile_or_zero(&rejected, 0.99),
+        format_verdict("p99 <= 50 ms", || quantile_or_zero(&rejected, 0.99) <= 50.0),
+        quantile_or_zero(&succeeded, 0.5),
+        quantile_or_zero(&succeeded, 0.99),
     );
-    first + 100_000_000
+    first_id + 100_000_000
 }
 
 /// Sends requests on a fixed schedule, regardless of earlier responses. Also returns the peak memory of any node, in
 /// MiB.
-async fn open_model(kind: &Kind, address: &str, rate: f64, time: Duration, first: u64, pids: &[u32]) -> (Seen, f64) {
-    let mut free = Vec::new();
-    for _ in 0..TIMES * kind.limit {
+async fn run_open_loop(
+    workload: &Workload,
+    address: &str,
+    rate: f64,
+    duration: Duration,
+    first_id: u64,
+    pids: &[u32],
+) -> (OpenLoopStats, f64) {
+    let mut idle = Vec::new();
+    for _ in 0..OVERLOAD_FACTOR * workload.limit {
         let mut connection = Connection::open(address).await;
         // The node closes connections that stay idle, so send an initial request now.
         connection.call(format!("GET /livez HTTP/1.1\r\nhost: {address}\r\n\r\n").as_bytes()).await.unwrap();
-        free.push(connection);
+        idle.push(connection);
     }
-    let (free, seen) = (Rc::new(RefCell::new(free)), Rc::new(RefCell::new(Seen::default())));
+    let (idle, stats) = (Rc::new(RefCell::new(idle)), Rc::new(RefCell::new(OpenLoopStats::default())));
     let start = now();
-    let end = start + time;
-    let send = |number: u64, due: Moment| {
-        let Some(mut connection) = free.borrow_mut().pop() else {
-            seen.borrow_mut().unsent += 1;
+    let end = start + duration;
+    let send = |number: u64, due: MonotonicTime| {
+        let Some(mut connection) = idle.borrow_mut().pop() else {
+            stats.borrow_mut().unsent += 1;
             return;
         };
-        let request = kind.request(address, first + number);
-        let (free, seen, address) = (free.clone(), seen.clone(), address.to_owned());
+        let request = workload.build_request(address, first_id + number);
+        let (idle, stats, address) = (idle.clone(), stats.clone(), address.to_owned());
         {
-            let mut seen = seen.borrow_mut();
-            seen.in_flight += 1;
-            seen.most_in_flight = seen.most_in_flight.max(seen.in_flight);
+            let mut stats = stats.borrow_mut();
+            stats.in_flight += 1;
+            stats.max_in_flight = stats.max_in_flight.max(stats.in_flight);
         }
         tokio::task::spawn_local(async move {
-            let answer = connection.call(&request).await;
-            let took = now().since(due).as_secs_f64() * 1000.0;
-            if connection.is_closed || answer.is_err() {
+            let result = connection.call(&request).await;
+            let latency_ms = now().since(due).as_secs_f64() * 1000.0;
+            if connection.is_closed || result.is_err() {
                 connection = Connection::open(&address).await;
             }
-            let mut seen = seen.borrow_mut();
-            seen.in_flight -= 1;
-            match answer {
+            let mut stats = stats.borrow_mut();
+            stats.in_flight -= 1;
+            match result {
                 Ok(200) => {
-                    seen.done.push(first + number);
-                    seen.done_ms.push(took);
-                    seen.in_time += usize::from(now() <= end);
+                    stats.succeeded.push(first_id + number);
+                    stats.success_ms.push(latency_ms);
+                    stats.succeeded_in_window += usize::from(now() <= end);
                 }
                 Ok(503) => {
-                    seen.refused.push(first + number);
-                    seen.refused_ms.push(took);
+                    stats.rejected.push(first_id + number);
+                    stats.rejection_ms.push(latency_ms);
                 }
-                _ => seen.other += 1,
+                _ => stats.other += 1,
             }
-            free.borrow_mut().push(connection);
+            idle.borrow_mut().push(connection);
         });
     };
-    let burst = (TIMES * kind.limit) as u64;
+    let burst = (OVERLOAD_FACTOR * workload.limit) as u64;
     (0..burst).for_each(|number| send(number, start));
     let mut sent = 0;
-    let mut most: f64 = 0.0;
-    let mut looked = start;
+    let mut peak_memory: f64 = 0.0;
+    let mut last_sample = start;
     while now() < end {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let due = (now().since(start).as_secs_f64() * rate) as u64;
@@ -392,30 +405,31 @@ async fn open_model(kind: &Kind, address: &str, rate: f64, time: Duration, first
             send(burst + sent, start + Duration::from_secs_f64(sent as f64 / rate));
             sent += 1;
         }
-        if now().since(looked) > Duration::from_millis(200) {
-            looked = now();
-            most = pids.iter().map(|pid| memory_mib(*pid)).fold(most, f64::max);
+        if now().since(last_sample) > Duration::from_millis(200) {
+            last_sample = now();
+            peak_memory = pids.iter().map(|pid| memory_mib(*pid)).fold(peak_memory, f64::max);
         }
     }
-    tokio::time::timeout(REST, async {
-        wait_for("all are answered", async || (seen.borrow().in_flight == 0).then_some(())).await;
+    tokio::time::timeout(DRAIN_TIMEOUT, async {
+        wait_for("all are answered", async || (stats.borrow().in_flight == 0).then_some(())).await;
     })
     .await
     .unwrap();
-    (seen.take(), most)
+    (stats.take(), peak_memory)
 }
 
 /// Lists all keys and asserts that every acknowledged write is present and every rejected write is absent.
-async fn nothing_is_lost(cluster: &TestCluster, leader: u16, seen: &Seen) {
+async fn verify_writes(cluster: &TestCluster, leader: u16, stats: &OpenLoopStats) {
     let http = reqwest::Client::new();
-    let (mut found, mut after) = (BTreeSet::new(), String::new());
+    let (mut stored, mut after) = (BTreeSet::new(), String::new());
     loop {
         let url = format!("{}{}?limit=1000&after={after}", cluster.url(leader), kv::KV);
-        let page: Listed = serde_json::from_slice(&http.get(url).send().await.unwrap().bytes().await.unwrap()).unwrap();
-        found.extend(page.items.iter().map(|item| item.key.parse::<u64>().unwrap()));
+        let page: ListResponse =
+            serde_json::from_slice(&http.get(url).send().await.unwrap().bytes().await.unwrap()).unwrap();
+        stored.extend(page.items.iter().map(|item| item.key.parse::<u64>().unwrap()));
         let Some(last) = page.items.last().filter(|_| page.more) else { break };
         after = last.key.clone();
     }
-    assert!(seen.done.iter().all(|number| found.contains(number)), "an acknowledged write is not there");
-    assert!(!seen.refused.iter().any(|number| found.contains(number)), "a refused write was done");
+    assert!(stats.succeeded.iter().all(|number| stored.contains(number)), "an acknowledged write is not there");
+    assert!(!stats.rejected.iter().any(|number| stored.contains(number)), "a refused write was done");
 }

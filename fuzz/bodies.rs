@@ -7,8 +7,8 @@ use image_cloud_base::id::{ClusterId, RequestId};
 use image_cloud_base::identity::{Authorization, SignedRequest, UserSecret};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::frame::NodeFrame;
-use image_cloud_base::protocol::job::{Label, SealForm};
-use image_cloud_image::{ClusterKey, DataKey, Header, ImageError, KeyRing, Limits, PublicPart, Scratch, Wrap};
+use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_image::{BufferPool, ClusterKey, DataKey, Header, ImageError, KeyRing, Limits, PublicHeader, Wrap};
 
 /// The cluster key used throughout the corpus.
 pub fn cluster_key() -> ClusterKey {
@@ -25,7 +25,7 @@ pub fn limits() -> Limits {
     Limits { original_bytes: 1 << 20, sealed_bytes: 2 << 20, pixels: 1 << 20, side: 4096, ..Limits::default() }
 }
 
-fn ring() -> KeyRing {
+fn key_ring() -> KeyRing {
     let retired = ClusterKey::new([6; 32]).id();
     KeyRing::new(cluster_key(), [ClusterKey::new([5; 32])], BTreeSet::from([retired]))
 }
@@ -46,8 +46,8 @@ pub fn header(data: &[u8]) {
     if let Ok(header) = Header::read(data, &limits) {
         assert_eq!(Header::read(header.as_bytes(), &limits).as_ref(), Ok(&header));
         assert!(header.as_bytes().len() <= limits.header_bytes as usize);
-        match ring().open(&header) {
-            Ok(wrap) => round_trip(&wrap, &header.public, &limits),
+        match key_ring().open(&header) {
+            Ok(wrap) => assert_wrap_round_trips(&wrap, &header.public, &limits),
             Err(ImageError::RetiredKey { key } | ImageError::WrongKey { file: key, .. }) => {
                 assert_eq!(key, header.public.key_id);
             }
@@ -55,30 +55,30 @@ pub fn header(data: &[u8]) {
         }
     }
     if let Some(wrap) = Wrap::from_bytes(data) {
-        let bytes = wrap.to_bytes().expect("what was read is within the bounds of what is written");
+        let bytes = wrap.to_bytes().expect("a parsed wrap is within the encoding limits");
         assert_eq!(Wrap::from_bytes(&bytes), Some(wrap));
     }
 }
 
-fn round_trip(wrap: &Wrap, public: &PublicPart, limits: &Limits) {
-    let closed =
+fn assert_wrap_round_trips(wrap: &Wrap, public: &PublicHeader, limits: &Limits) {
+    let header =
         Header::create(wrap, &cluster_key(), public.cluster_id, public.image_nonce, public.payload_bytes, limits);
-    let closed = closed.expect("a wrap that came in a header fits into one");
-    assert_eq!(ring().open(&closed).as_ref(), Ok(wrap));
+    let header = header.expect("a wrap read from a header fits in a header");
+    assert_eq!(key_ring().open(&header).as_ref(), Ok(wrap));
 }
 
 /// Fuzzes every function that parses a sealed image.
 pub fn image(data: &[u8]) {
     let limits = limits();
-    let found = image_cloud_image::header_of(data, &limits);
+    let extracted = image_cloud_image::read_header(data, &limits);
     let inspected = image_cloud_image::inspect(data, &limits);
-    assert_eq!(found.as_ref().map(|header| header.public), inspected.as_ref().map(|inspection| inspection.public));
-    if let Ok(opened) = image_cloud_image::unseal_under(data, &ring(), &limits) {
-        let header = found.expect("what opens has a header");
-        assert_eq!(opened.original.len() as u64, header.public.payload_bytes);
-        assert!(!opened.name.contains(['/', '\\']));
+    assert_eq!(extracted.as_ref().map(|header| header.public), inspected.as_ref().map(|inspection| inspection.public));
+    if let Ok(unsealed) = image_cloud_image::unseal_with_key_ring(data, &key_ring(), &limits) {
+        let header = extracted.expect("an image that unseals has a header");
+        assert_eq!(unsealed.original.len() as u64, header.public.payload_bytes);
+        assert!(!unsealed.name.contains(['/', '\\']));
     }
-    if let Ok(original) = image_cloud_image::unseal_with(data, &data_key(), &limits) {
+    if let Ok(original) = image_cloud_image::unseal_with_data_key(data, &data_key(), &limits) {
         assert!(original.len() as u64 <= limits.original_bytes);
     }
 }
@@ -87,13 +87,13 @@ pub fn image(data: &[u8]) {
 pub fn label(data: &[u8]) {
     let limits = limits();
     let _ = image_cloud_image::read_label(data, &limits);
-    let room = image_cloud_image::capacity(data, &limits);
+    let capacity = image_cloud_image::capacity(data, &limits);
     let label = Label { usernames: vec!["bob".to_owned()], quota: 5 };
-    for form in [SealForm::Compact, SealForm::Stored] {
-        match image_cloud_image::label(data, &label, &limits, form, &mut Scratch::new(0)) {
-            Ok(labelled) => {
-                assert_eq!(image_cloud_image::read_label(&labelled, &limits).as_ref(), Ok(&label), "{form:?}");
-                assert!(room.is_ok());
+    for form in [SealFormat::Compact, SealFormat::Stored] {
+        match image_cloud_image::label(data, &label, &limits, form, &mut BufferPool::new(0)) {
+            Ok(labeled) => {
+                assert_eq!(image_cloud_image::read_label(&labeled, &limits).as_ref(), Ok(&label), "{form:?}");
+                assert!(capacity.is_ok());
             }
             Err(error) => assert!(!error.to_string().is_empty()),
         }
@@ -105,8 +105,8 @@ pub fn request(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let mut lines = text.splitn(3, '\n');
     let Ok(authorization) = Authorization::parse(lines.next().unwrap_or_default()) else { return };
-    let shown = authorization.to_string();
-    let (_, parameters) = shown.split_once(' ').expect("the scheme is followed by a space");
+    let formatted = authorization.to_string();
+    let (_, parameters) = formatted.split_once(' ').expect("the scheme is followed by a space");
     assert_eq!(Authorization::parse(parameters).as_ref(), Ok(&authorization));
     let (method, path) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let Authorization { user, key, at, body, signature } = authorization;

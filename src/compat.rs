@@ -4,41 +4,54 @@
 
 pub mod client {
     pub use image_cloud_client::{
-        Answer, Attempt, AttemptError, CHANGE_SLACK, ClientCredentials, ClientError, ClientSettings, Cluster,
-        Consistency, FailTarget, Job, LinkFaults, LookedUp, NodeAddress, NodeReport, Ownership, PlacedBy,
-        RequestFailed, SealedFile, Signer, Value, Watch, Work, confirmed_coordinator,
+        Attempt, AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, FailTarget, Job,
+        JobError as RequestFailed, JobOutput as Answer, JobSpec as Work, KeyLookup as LookedUp, LinkFaults,
+        MEMBERSHIP_CHANGE_TIMEOUT as CHANGE_SLACK, NodeAddress, NodeReport, Ownership, PlacedBy, SealedFile, Signer,
+        VersionedValue as Value, Watch, confirmed_coordinator,
     };
     pub use people::{audit, keys};
 
     pub mod calls {
         pub use image_cloud_client::api::{
-            AttemptError, CHANGE_SLACK, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, Download,
-            FailTarget, LinkFaults, Living, LookedUp, NodeAddress, NodeReport, Restarted, Signer, Value, VotersLeft,
-            Watch, confirmed_coordinator, find_scheme, fresh_id, is_reached, node_runs_at,
+            AttemptError, BackupDownload as Download, ClientCredentials, ClientError, ClientSettings, Cluster,
+            Consistency, FailTarget, KeyLookup as LookedUp, LinkFaults, MEMBERSHIP_CHANGE_TIMEOUT as CHANGE_SLACK,
+            NodeAddress, NodeReport, RemainingVoters as VotersLeft, RestartOutcome as Restarted, RunningNode as Living,
+            Signer, VersionedValue as Value, Watch, confirmed_coordinator, find_scheme, is_node_at as node_runs_at,
+            is_reachable as is_reached, new_request_id as fresh_id,
         };
     }
 
     pub mod jobs {
-        pub use image_cloud_client::jobs::{Answer, Attempt, Job, Ownership, PlacedBy, RequestFailed, Work};
+        pub use image_cloud_client::jobs::{
+            Attempt, Job, JobError as RequestFailed, JobOutput as Answer, JobSpec as Work, Ownership, PlacedBy,
+        };
     }
 
     pub mod observe {
         pub use image_cloud_client::observe::{
-            Held, LogRow, LogTable, Look, NodeOverview, Observer, Overview, Upgrade,
+            EntryStatus as Held, LogRow, LogTable, NodeOverview, Observer, Overview, PollResult as Look,
+            UpgradeStatus as Upgrade,
         };
 
         pub mod sentences {
             pub use image_cloud_client::observe::describe::{
-                how_elected, merit, nodes, occasion, told, who_leads, why_it_leads,
+                describe_cause as occasion, describe_coordinator as who_leads, describe_election as how_elected,
+                describe_election_reason as why_it_leads, describe_event as told, describe_win as merit,
+                format_nodes as nodes,
             };
         }
     }
 
     pub mod people {
         pub use image_cloud_client::sharing::{
-            Glimpse, KeptCopy, LONGEST_NAME, Leased, LinkTo, MadeLink, Names, Newcomer, Opened, Output, OwnLink,
-            PeopleError, Person, Prepared, ReadLetter, SealedFile, SentCopy, Sharing, ViewAnswer, Viewed,
-            ViewedOffline, ask, glimpse_begins, join, keys_of, lock, may_register, register, view_offline,
+            CreatedShareLink as MadeLink, DecryptedInboxItem as ReadLetter, DecryptedShareLink as OwnLink,
+            LeaseOutcome as Leased, MAX_NAME_CHARS as LONGEST_NAME, OpenedImage as Opened, PreparedView as Prepared,
+            PreviewMetadata as Glimpse, RegistrationOptions as Newcomer, Rendition as SentCopy,
+            SavedOfflineView as ViewedOffline, SavedView as Viewed, SealedFile, ShareLinkOptions as LinkTo,
+            ShareOptions as Sharing, SharingError as PeopleError, UploadedBlob as KeptCopy, UserNames as Names,
+            UserSession as Person, ViewOutcome as ViewAnswer, ViewOutput as Output, check_registration as may_register,
+            join, load_identity as keys_of, metadata_offset as glimpse_begins, register, request_view as ask,
+            seal_on_node as lock, view_offline,
         };
 
         pub mod albums {
@@ -46,20 +59,24 @@ pub mod client {
         }
 
         pub mod audit {
-            pub use image_cloud_client::sharing::audit::{AuditFault, ReportedImage, ReportedImage as Told, verify};
+            pub use image_cloud_client::sharing::audit::{
+                AuditError as AuditFault, ReportedImage, ReportedImage as Told, verify,
+            };
         }
 
         pub mod keys {
             pub use image_cloud_client::keystore::{
-                AskPassphrase, Identity, JournalEntry, JournalEntry as Journalled, KeptPicture, KeyStore, Lease,
-                LeaseError, LeaseStore, OriginalHash, StoredLeases, StoredLeases as Leased, only_one,
+                CatalogEntry as KeptPicture, Identity, JournalEntry, JournalEntry as Journalled, KeyStore, Lease,
+                LeaseError, LeaseStore, OriginalHash, PassphrasePrompt as AskPassphrase, StoredLeases,
+                StoredLeases as Leased, require_single_cluster as only_one,
             };
         }
 
         pub mod sink {
             pub use image_cloud_client::sharing::output_file::{
-                Draft, Existing, Sink, SinkError, Temporary, fitting, is_directory, locked_name, name_finished,
-                numbered,
+                OverwritePolicy as Existing, PendingOutput as Draft, Sink, SinkError, TempFile as Temporary,
+                default_sealed_name as locked_name, ensure_output_directory as is_directory, numbered_path as numbered,
+                persist_numbered as name_finished, truncate_file_name as fitting,
             };
         }
     }
@@ -67,39 +84,45 @@ pub mod client {
 
 pub mod config {
     pub use image_cloud_base::config::{
-        ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG, ElectionNumbers, FailureNumbers, HttpRules,
-        HttpTls, JobNumbers, LimitNumbers, Origins, RecoveryNumbers, Setting, Settings, StrategyName, as_file,
-        from_home, newest_level, parse_arguments, parse_as, with_build, with_home,
+        ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG, ElectionConfig as ElectionNumbers,
+        FailureConfig as FailureNumbers, HttpConfig as HttpRules, HttpTls, JobsConfig as JobNumbers,
+        LimitsConfig as LimitNumbers, Origins, RecoveryConfig as RecoveryNumbers, Setting, Settings, StrategyName,
+        expand_tilde as from_home, format_settings as as_file, max_supported_version as newest_level, parse_arguments,
+        parse_with_command as parse_as, with_build_id as with_build, with_tilde_expansion as with_home,
     };
-    pub use image_cloud_base::fs::{create_directory, create_private_directory, sync_name};
+    pub use image_cloud_base::fs::{create_directory, create_private_directory, sync_parent_directory as sync_name};
     pub use image_cloud_base::terminal::terminal_width;
 
     pub mod secrets {
         pub use image_cloud_base::config::secrets::{
-            ADMIN_TOKEN_FILE, AUTHORITY_FILE, AdminToken, Authority, CLUSTER_KEY_FILE, CertificateFault, ClusterKeys,
-            Credentials, IdentityFile, JoinedCluster, KeyBytes, NODE_YEARS, NodeSecrets, OLD_KEYS_FILE, Passphrase,
-            SECRET_BYTES, SecretDirectory, SecretsError, Validity, cluster_of_authority, has_authority_key, is_bundle,
-            leave_no_core_dump, node_name, node_of_name, of_bundle, of_cluster_here, of_machine_at, of_one_machine,
-            random, read_certificates, read_cluster_key, read_cluster_keys, read_secret, restore_copy,
-            restore_copy as put_back,
+            ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE as AUTHORITY_FILE, CLUSTER_KEY_FILE,
+            CertificateAuthority as Authority, ClusterKeys, Credentials, CredentialsError as CertificateFault,
+            IdentityFile, JoinedCluster, KeyBytes, NODE_VALIDITY_YEARS as NODE_YEARS, NodeSecrets, OLD_KEYS_FILE,
+            Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, Validity,
+            cluster_name_from_ca as cluster_of_authority, disable_core_dumps as leave_no_core_dump,
+            has_ca_key as has_authority_key, is_bundle, join_local_cluster as of_cluster_here,
+            load_bundle as of_bundle, load_or_create as of_one_machine, load_or_create_with_addresses as of_machine_at,
+            node_name, parse_node_name as node_of_name, random_bytes as random, read_certificates, read_cluster_key,
+            read_cluster_keys, read_secret, restore_backup as restore_copy, restore_backup as put_back,
         };
 
         pub mod bundles {
             pub use image_cloud_base::config::secrets::bundles::{
-                Bundles, Occasion, make, new_token, operator, spread_keys,
+                BundleAction as Occasion, Bundles, distribute_keys as spread_keys, generate as make,
+                operator_dir as operator, rotate_token as new_token,
             };
         }
 
         pub mod key_ring {
             pub use image_cloud_base::config::secrets::key_ring::{
-                ClusterKeys, KeyRecord, KeyState, OLD_KEYS_FILE, Retirement, adopt, list, newer_than,
-                read_cluster_keys, retire, rotate,
+                ClusterKeys, KeyRecord, KeyState, OLD_KEYS_FILE, RetireOutcome as Retirement,
+                export_if_newer as newer_than, import as adopt, list, read_cluster_keys, retire, rotate,
             };
         }
     }
 
     pub mod variables {
-        pub use image_cloud_base::config::env::{LOG_LEVEL, NODE_ID, PEERS_JSON, PORT, Variables};
+        pub use image_cloud_base::config::env::{EnvOverrides as Variables, LOG_LEVEL, NODE_ID, PEERS_JSON, PORT};
     }
 }
 
@@ -112,21 +135,22 @@ pub mod core {
     }
 
     pub mod compaction {
-        pub use image_cloud_core::compaction::{Compaction, Limits, Seen};
+        pub use image_cloud_core::compaction::{Compaction, CompactionLimits as Limits, LogStats as Seen};
     }
 
     pub mod election {
         pub use image_cloud_core::election::{
-            Effect, Election, FirstStart, Input, NativeElections, Nomination, Phase, RaftView, Rule, Settings, Strategy,
+            BootstrapMode as FirstStart, Effect, Election, ElectionRule as Rule, Input, NativeElections, Nomination,
+            Phase, RaftView, Settings, Strategy,
         };
     }
 
     pub mod failure {
-        pub use image_cloud_core::failure_injection::{Effect, Failures, Input, Settings};
+        pub use image_cloud_core::failure_injection::{Effect, FailureInjector as Failures, Input, Settings};
     }
 
     pub mod faults {
-        pub use image_cloud_core::network_faults::{Direction, Faults, Verdict};
+        pub use image_cloud_core::network_faults::{DeliveryVerdict as Verdict, Direction, LinkFaultTable as Faults};
     }
 
     pub mod group_commit {
@@ -134,40 +158,51 @@ pub mod core {
     }
 
     pub mod jobs {
-        pub use image_cloud_core::admission::{Admission, Busy, Counters, Done, Jobs, Phase, Settings};
+        pub use image_cloud_core::admission::{
+            Admission, AdmissionController as Jobs, Busy, CompletedJob as Done, JobCounters as Counters,
+            JobPhase as Phase, Settings,
+        };
     }
 
     pub mod ledger {
         pub use image_cloud_core::ledger::{
-            ANSWERS_KEPT_MS, IDLE_MS, Kept, LeaderClock, Ledger, Letters, Links, MajorityClock, OpenLink, PAGE_LIMIT,
-            Page, Resets, Withdrawals, WrittenLetter,
+            DEDUP_TTL_MS as ANSWERS_KEPT_MS, IDLE_TICK_INTERVAL_MS as IDLE_MS, InboxRecord as WrittenLetter,
+            InboxTable as Letters, KeyResets as Resets, KvPage as Page, LeaderClock, Ledger,
+            MAX_PAGE_BYTES as PAGE_LIMIT, MajorityClock, OfferBlobs as Kept, ShareLinkRecord as OpenLink,
+            ShareLinkTable as Links, Withdrawals,
         };
     }
 
     pub mod liveness {
-        pub use image_cloud_core::failure_detector::{Effect, Input, Liveness, ProbeOutcome, Settings};
+        pub use image_cloud_core::failure_detector::{
+            Effect, FailureDetector as Liveness, Input, ProbeOutcome, Settings,
+        };
     }
 
     pub mod membership {
-        pub use image_cloud_base::protocol::membership::without_majority;
+        pub use image_cloud_base::protocol::membership::format_quorum_loss as without_majority;
         pub use image_cloud_core::membership::{
-            ChangeRefused, ChangeRefused as Refusal, InvalidRequest, Membership, Plan, Situation, ValidRequest, check,
-            lost_majority, plan_admission, plan_removal,
+            ChangePlan as Plan, ChangeRejectedError as ChangeRefused, ChangeRejectedError as Refusal,
+            InvalidChangeError as InvalidRequest, Membership, MembershipContext as Situation,
+            ValidatedChange as ValidRequest, lost_majority, plan_admission, plan_removal, precheck as check,
         };
 
         pub mod admission {
             pub use image_cloud_core::membership::connection_policy::{
-                CallerStatus, Confirmed, Here, Inadmissible, Kind, admit, is_shut_out,
+                AckedPositions as Confirmed, AdmissionContext as Here, AdmissionError as Inadmissible, CallerStatus,
+                RaftRequestKind as Kind, admit, should_disconnect as is_shut_out,
             };
         }
     }
 
     pub mod placement {
-        pub use image_cloud_core::placement::{Effect, Input, Placement, Settings};
+        pub use image_cloud_core::placement::{Effect, Input, PlacementTable as Placement, Settings};
     }
 
     pub mod presence {
-        pub use image_cloud_core::presence::{PRESENT, Presence, Seen};
+        pub use image_cloud_core::presence::{
+            ClusterView as Seen, PRESENCE_WINDOW as PRESENT, PresenceTracker as Presence,
+        };
     }
 
     pub mod recovery {
@@ -175,17 +210,17 @@ pub mod core {
     }
 
     pub mod redirect {
-        pub use image_cloud_core::redirect::LeaderKnowledge;
+        pub use image_cloud_core::redirect::LeaderView as LeaderKnowledge;
     }
 }
 
 pub mod daemon {
     pub use image_cloud_node::daemon::{
-        NodeOptions, home_addresses, init_logging, is_rust_log_set, run, set_log_level,
+        NodeOptions, init_logging, is_rust_log_set, lan_addresses as home_addresses, run, set_log_level,
     };
 
     pub mod raft_logs {
-        pub use image_cloud_node::daemon::log_position::RaftLogs;
+        pub use image_cloud_node::daemon::log_position::RaftLogSource as RaftLogs;
     }
 }
 
@@ -201,26 +236,32 @@ pub mod demo {
 
     pub mod clients {
         pub use image_cloud_demo::clients::{
-            Client, Counters, IN_FLIGHT_PER_CLIENT, Load, Model, NOT_SENT_AFTER, SendAll, Service,
+            Counters, LoadClient as Client, LoadContext as Load, LoadModel as Model,
+            MAX_IN_FLIGHT_PER_CLIENT as IN_FLIGHT_PER_CLIENT, MAX_SEND_DELAY as NOT_SENT_AFTER, SendAll, Service,
         };
     }
 
     pub mod cluster {
         pub use image_cloud_demo::cluster::{
-            ClusterError, ClusterPlan, Echo, NODE_ARGUMENT, OwnCluster, SharedCluster, run_as_node,
+            ClusterError, ClusterPlan, Echo, LocalCluster as OwnCluster, NODE_ARGUMENT, SharedCluster, run_as_node,
         };
     }
 
     pub mod compare {
-        pub use image_cloud_demo::compare::{Arguments, Run, read, run, table};
+        pub use image_cloud_demo::compare::{
+            Arguments, RunSummary as Run, format_comparison as table, read_report as read, run,
+        };
     }
 
     pub mod driver {
-        pub use image_cloud_demo::driver::{Driver, LOOK_EVERY, observation, perform, watch_nodes};
+        pub use image_cloud_demo::driver::{
+            POLL_INTERVAL as LOOK_EVERY, ScenarioDriver as Driver, build_observation as observation,
+            execute_command as perform, watch_nodes,
+        };
     }
 
     pub mod interrupt {
-        pub use image_cloud_demo::interrupt::{Interrupt, Signals, listen};
+        pub use image_cloud_demo::interrupt::{ShutdownSignal as Interrupt, Signals, listen};
     }
 
     pub mod lesson {
@@ -228,24 +269,27 @@ pub mod demo {
     }
 
     pub mod load {
-        pub use image_cloud_demo::load::{LoadResult, LoadResult as Loaded, load};
+        pub use image_cloud_demo::load::{LoadResult, LoadResult as Loaded, run_load as load};
     }
 
     pub mod machine {
-        pub use image_cloud_demo::host_info::{OwnUsage, host};
+        pub use image_cloud_demo::host_info::{UsageMeter as OwnUsage, host_info as host};
     }
 
     pub mod observer {
-        pub use image_cloud_demo::observer::{Observer, Snapshot, narrate};
+        pub use image_cloud_demo::observer::{ClusterSnapshot as Snapshot, Observer, format_event as narrate};
     }
 
     pub mod options {
-        pub use image_cloud_demo::options::{Arguments, Command, FailureMode, Options, Target, UsageError};
+        pub use image_cloud_demo::options::{
+            Arguments, ClusterTarget as Target, Command, FailureMode, RunOptions as Options, UsageError,
+        };
     }
 
     pub mod outages {
         pub use image_cloud_demo::outages::{
-            AnswerTimes, Election, Failure, Loss, Recovery, Silence, elections, failures, seconds_since,
+            Election, Failure, FailureKind as Loss, Recovery, ResponseTimeline as AnswerTimes,
+            UnresponsivePeriod as Silence, extract_elections as elections, extract_failures as failures, seconds_since,
         };
     }
 
@@ -254,68 +298,82 @@ pub mod demo {
     }
 
     pub mod periods {
-        pub use image_cloud_demo::failure_impact::{Period, Writes, periods};
+        pub use image_cloud_demo::failure_impact::{Period, WriteStats as Writes, compute_periods as periods};
     }
 
     pub mod pictures {
-        pub use image_cloud_demo::images::{OwnPictures, Picture, PictureError, load, make};
+        pub use image_cloud_demo::images::{
+            InputImage as Picture, InputImageError as PictureError, LoadedImages as OwnPictures, generate as make, load,
+        };
     }
 
     pub mod plan {
-        pub use image_cloud_demo::request_plan::{Plan, Planned, WorkMix};
+        pub use image_cloud_demo::request_plan::{LoadPlan as Plan, PlannedRequest as Planned, WorkMix};
     }
 
     pub mod preparation {
-        pub use image_cloud_demo::setup::{Prepared, Refusal, prepare};
+        pub use image_cloud_demo::setup::{PreparedRun as Prepared, SetupError as Refusal, prepare};
     }
 
     pub mod progress {
-        pub use image_cloud_demo::progress::{Bar, MovingRate, Progress};
+        pub use image_cloud_demo::progress::{BarVisibility as Bar, MovingRate, Progress};
     }
 
     pub mod record {
-        pub use image_cloud_demo::record::{AttemptRecord, Kind, Outcome, Record, Refused};
+        pub use image_cloud_demo::record::{
+            AttemptRecord, RequestError as Refused, RequestKind as Kind, RequestOutcome as Outcome,
+            RequestRecord as Record,
+        };
     }
 
     pub mod replicas {
-        pub use image_cloud_demo::replica_check::until_equal;
+        pub use image_cloud_demo::replica_check::wait_for_convergence as until_equal;
     }
 
     pub mod report {
         pub use image_cloud_demo::report::{
-            Attempts, Host, LoadBalancing, NodeRow, PictureRow, Report, ReportInputs, ReportInputs as Surroundings,
-            Run, SCHEMA_VERSION, ThresholdRow, Tool, Totals, Usage, Verification,
+            AttemptStats as Attempts, HostInfo as Host, ImageRow as PictureRow, LoadBalancing, NodeRow, Report,
+            ReportInputs, ReportInputs as Surroundings, ResourceUsage as Usage, RunSettings as Run, SCHEMA_VERSION,
+            ThresholdRow, ToolInfo as Tool, Totals, VerificationStats as Verification,
         };
 
         pub mod hdr {
-            pub use image_cloud_demo::report::hdr::{hgrm, hlog};
+            pub use image_cloud_demo::report::hdr::{encode_hlog as hlog, format_hgrm as hgrm};
         }
 
         pub mod html {
-            pub use image_cloud_demo::report::html::{escape, html};
+            pub use image_cloud_demo::report::html::{escape, render_html as html};
         }
 
         pub mod json {
-            pub use image_cloud_demo::report::json::json;
+            pub use image_cloud_demo::report::json::render_json as json;
         }
 
         pub mod short {
-            pub use image_cloud_demo::report::summary::last_screen;
+            pub use image_cloud_demo::report::summary::render_summary as last_screen;
         }
 
         pub mod story {
-            pub use image_cloud_demo::report::narrative::{FIGURES, figures, name, sentences, time};
+            pub use image_cloud_demo::report::narrative::{
+                PERIOD_METRIC_NAMES as FIGURES, format_ms as time, period_metrics as figures, period_name as name,
+                summarize as sentences,
+            };
         }
 
         pub mod svg {
-            pub use image_cloud_demo::report::svg::{STYLE, chart, escape, node_colour, picture};
+            pub use image_cloud_demo::report::svg::{
+                STYLE, escape, node_color as node_colour, render_chart as chart, render_svg_file as picture,
+            };
         }
 
         pub mod text {
             pub use image_cloud_demo::report::text::{
-                body, election, figure, grouped, header, moment, page, plural, rights_in_short, share, value, wrapped,
+                election, format_count as plural, format_offset as moment, format_percent as share,
+                format_rights_summary as rights_in_short, format_significant as figure, format_thousands as grouped,
+                format_threshold_value as value, render_body as body, render_header as header, render_text as page,
+                wrap_text as wrapped,
             };
-            pub use image_cloud_demo::terminal::{Colour, Style, paint};
+            pub use image_cloud_demo::terminal::{ColorMode as Colour, Style, paint};
         }
     }
 
@@ -324,62 +382,81 @@ pub mod demo {
     }
 
     pub mod run_directory {
-        pub use image_cloud_demo::run_directory::{FILES, create, run_id, update_latest_link, write};
+        pub use image_cloud_demo::run_directory::{
+            REPORT_FILES as FILES, create, run_id, update_latest_link, write_report as write,
+        };
     }
 
     pub mod scenario {
         pub use image_cloud_demo::failure_scenario::{
-            Command, Ending, LONGEST, Observation, RandomFailures, SHORTEST, Scenario, Settings,
+            FailureCommand as Command, MAX_FAILURE_DURATION as LONGEST, MIN_FAILURE_DURATION as SHORTEST, Observation,
+            RandomFailures, RecoveryMode as Ending, Scenario, ScenarioSettings as Settings,
         };
     }
 
     pub mod share {
-        pub use image_cloud_demo::share::{Answered, LANES, Next, Share, ToCheck};
+        pub use image_cloud_demo::share::{
+            REQUESTS_IN_FLIGHT_PER_CLIENT as LANES, ShareOperation as Next, ShareWorkload as Share,
+            VerificationInput as ToCheck, WorkloadResponse as Answered,
+        };
 
         pub mod plan {
-            pub use image_cloud_demo::share::plan::{SharePlan, Shelf};
+            pub use image_cloud_demo::share::plan::{ImageSelector as Shelf, SharePlan};
         }
 
         pub mod proof {
-            pub use image_cloud_demo::share::reconcile::{Account, Asked, RightsProof};
+            pub use image_cloud_demo::share::reconcile::{
+                ImageAccounting as Account, RightsProof, ViewOutcomes as Asked,
+            };
         }
     }
 
     pub mod statistics {
         pub use image_cloud_demo::statistics::{
-            Decisions, Distribution, Latencies, LatencyMs, Metrics, Second, Statistics,
+            LatencyDistribution as Distribution, LatencyMs, LatencySummary as Latencies, Metrics,
+            PlacementCounts as Decisions, Statistics, TimelineBucket as Second,
         };
     }
 
     pub mod terminal {
-        pub use image_cloud_demo::terminal::{Colour, Style, colour, columns, is_watched, paint, print};
+        pub use image_cloud_demo::terminal::{
+            ColorMode as Colour, Style, columns, detect_color_mode as colour, is_terminal as is_watched, paint, print,
+        };
     }
 
     pub mod threshold {
-        pub use image_cloud_demo::threshold::{Comparison, LatencyFigure, Metric, Threshold};
+        pub use image_cloud_demo::threshold::{Comparison, LatencyStatistic as LatencyFigure, Metric, Threshold};
     }
 
     pub mod tour {
-        pub use image_cloud_demo::tour::{Arguments, run};
+        pub use image_cloud_demo::tour::{TourArgs as Arguments, run};
     }
 
     pub mod verify {
-        pub use image_cloud_demo::verifier::{Check, Checker, Findings, Queue, Verify, Workers, same_bytes, start};
+        pub use image_cloud_demo::verifier::{
+            ResponseChecker as Checker, VerificationJob as Check, VerificationQueue as Queue,
+            VerificationResults as Findings, VerificationWorkers as Workers, VerifyMode as Verify,
+            compare_bytes as same_bytes, spawn_workers as start,
+        };
     }
 
     pub mod writes {
-        pub use image_cloud_demo::write_probe::{Write, Writer};
+        pub use image_cloud_demo::write_probe::{WriteProbe as Writer, WriteSample as Write};
     }
 }
 
 pub mod http {
     pub use image_cloud_node::http::{
-        Access, Certificate, Door, Sending, Server, ServerSettings, Standby, TokenFile, openapi_json, serve,
-        serve_links, server_config, stand_by,
+        AccessPolicy as Access, HttpListener as Door, MemoryGuard as Sending, Server, ServerCertificate as Certificate,
+        ServerSettings, StandbyState as Standby, TokenFile, openapi_json, serve, serve_share_links as serve_links,
+        serve_standby as stand_by, server_config,
     };
-    pub use image_cloud_node::jobs::{JobOrder, Reservation};
-    pub use image_cloud_node::services::backup::Backup;
-    pub use image_cloud_node::services::{Authenticated, Claim, Found, Limits, Question, SignedHeader, WhichUsers};
+    pub use image_cloud_node::jobs::{JobRequest as JobOrder, Reservation};
+    pub use image_cloud_node::services::backup::BackupStream as Backup;
+    pub use image_cloud_node::services::{
+        AuthenticatedUser as Authenticated, KvQuery as Question, KvQueryResult as Found, RequestLimits as Limits,
+        SignatureClaim as Claim, SignedHeader, UserFilter as WhichUsers,
+    };
 }
 
 pub mod id {
@@ -391,23 +468,27 @@ pub mod id {
 
 pub mod identity {
     pub use image_cloud_base::identity::{
-        Authorization, AuthorizationError, ClusterReader, LinkSecret, Released, SCHEME, SIGNATURE_BYTES, SealedFor,
-        SecondKey, Signature, SignedRequest, UserSecret, open, seal,
+        AUTH_SCHEME as SCHEME, Authorization, AuthorizationError, BlobKey as SecondKey,
+        ClusterKeyPair as ClusterReader, LinkSecret, SIGNATURE_BYTES, SealContext as SealedFor, Signature,
+        SignedRequest, UserSecret, ViewKey as Released, open, seal,
     };
 }
 
 pub mod image {
     pub use image_cloud_image::label::label;
     pub use image_cloud_image::probe::probe;
-    pub use image_cloud_image::resize::smaller;
+    pub use image_cloud_image::resize::downscale as smaller;
     pub use image_cloud_image::seal::seal;
     pub use image_cloud_image::unseal::unseal;
     pub use image_cloud_image::{
-        Capacity, ClusterId, ClusterKey, Cover, DataKey, Format, Header, ImageError, ImageNonce, Inspection, KeyId,
-        KeyRing, Limits, Preview, Probe, PublicPart, Scratch, SealKeys, SealOptions, Task, Task as Work, Terms,
-        Unsealed, UserId, Wrap, begins_locked, capacity, check_whole, damage, decoded_bytes, decrypt_image,
-        encrypt_image, header_of, inspect, preview, read_label, safe_file_name, seal_under, sealing_bytes,
-        unseal_under, unseal_with,
+        AccessTerms as Terms, BufferPool as Scratch, ClusterId, ClusterKey, Cover, DataKey, Format, Header, ImageError,
+        ImageInfo as Probe, ImageNonce, ImageTask as Task, ImageTask as Work, KeyId, KeyRing,
+        LabelCapacity as Capacity, Limits, PreviewKind as Preview, PublicHeader as PublicPart, SealKeys, SealOptions,
+        SealedImageInfo as Inspection, UnsealedImage as Unsealed, UserId, Wrap, capacity,
+        check_integrity as check_whole, decrypt_image, detect_corruption as damage, encrypt_image,
+        estimate_label_memory as decoded_bytes, estimate_seal_memory as sealing_bytes,
+        has_sealed_prefix as begins_locked, inspect, preview, read_header as header_of, read_label, safe_file_name,
+        seal_with_header as seal_under, unseal_with_data_key as unseal_with, unseal_with_key_ring as unseal_under,
     };
 
     pub mod cover {
@@ -432,7 +513,8 @@ pub mod image {
 
     pub mod header {
         pub use image_cloud_image::header::{
-            DataKey, Header, LONGEST_NAME, MOST_RIGHTS, PublicPart, Terms, VERSION, Wrap,
+            AccessTerms as Terms, DataKey, FORMAT_VERSION as VERSION, Header, MAX_NAME_BYTES as LONGEST_NAME,
+            MAX_RIGHTS as MOST_RIGHTS, PublicHeader as PublicPart, Wrap,
         };
     }
 
@@ -441,7 +523,9 @@ pub mod image {
     }
 
     pub mod label {
-        pub use image_cloud_image::label::{Capacity, capacity, decoded_bytes, label, read_label};
+        pub use image_cloud_image::label::{
+            LabelCapacity as Capacity, capacity, estimate_label_memory as decoded_bytes, label, read_label,
+        };
     }
 
     pub mod limits {
@@ -449,34 +533,41 @@ pub mod image {
     }
 
     pub mod lsb {
-        pub use image_cloud_image::lsb::{DATA_AREA, extract_bits, read_nibbles, write_nibbles};
+        pub use image_cloud_image::lsb::{
+            DATA_AREA_HIGH_NIBBLE as DATA_AREA, extract_bits, read_nibbles, write_nibbles,
+        };
     }
 
     pub mod photograph {
-        pub use image_cloud_image::synthetic_photo::{EncodingError, Photograph, photographs};
+        pub use image_cloud_image::synthetic_photo::{
+            EncodingError, SyntheticPhoto as Photograph, generate_photos as photographs,
+        };
     }
 
     pub mod probe {
-        pub use image_cloud_image::probe::{Probe, damage, probe};
+        pub use image_cloud_image::probe::{ImageInfo as Probe, detect_corruption as damage, probe};
     }
 
     pub mod scratch {
-        pub use image_cloud_image::buffer_pool::Scratch;
+        pub use image_cloud_image::buffer_pool::BufferPool as Scratch;
     }
 
     pub mod seal {
         pub use image_cloud_image::seal::{
-            SealKeys, SealOptions, file_name, seal, seal_under, sealing_bytes, without_cover,
+            SealKeys, SealOptions, estimate_seal_memory as sealing_bytes, sanitize_name as file_name, seal,
+            seal_with_header as seal_under, seal_without_cover as without_cover,
         };
     }
 
     pub mod smaller {
-        pub use image_cloud_image::resize::{Preview, SIDE, preview, smaller};
+        pub use image_cloud_image::resize::{MAX_SIDE as SIDE, PreviewKind as Preview, downscale as smaller, preview};
     }
 
     pub mod unseal {
         pub use image_cloud_image::unseal::{
-            Inspection, Unsealed, begins_locked, check_whole, header_of, inspect, unseal, unseal_under, unseal_with,
+            SealedImageInfo as Inspection, UnsealedImage as Unsealed, check_integrity as check_whole,
+            has_sealed_prefix as begins_locked, inspect, read_header as header_of, unseal,
+            unseal_with_data_key as unseal_with, unseal_with_key_ring as unseal_under,
         };
     }
 }
@@ -484,25 +575,33 @@ pub mod image {
 pub mod node {
     pub use super::upkeep::{data_dir, init, key_command, reset};
     pub use image_cloud_node::actor::{
-        ElectionArrived, HeartbeatArrived, NodeActor, Parts, PeerClosed, StatusAsked, StopCommanded, SyncAsked,
+        ElectionMessageReceived as ElectionArrived, GetStatus as StatusAsked, GetSyncState as SyncAsked,
+        HeartbeatReceived as HeartbeatArrived, NodeActor, NodeComponents as Parts, PeerClosed,
+        StopNode as StopCommanded,
     };
     pub use image_cloud_node::admin::NodeError;
     pub use image_cloud_node::daemon::{NodeOptions, init_logging, is_rust_log_set, run};
-    pub use image_cloud_node::jobs::{Desk, JobOrder, Reservation, Tools, start_workers};
-    pub use image_cloud_node::services::{
-        Arriving, Authenticated, Claim, Found, HELD_REQUEST_PERMITS, KeptPictures, KeptStore, LedgerAccess, Limits,
-        LinkPlace, MembershipService, Need, Node, Question, RightsDesk, SignedHeader, Turn, WhichUsers, refused,
-        warnings,
+    pub use image_cloud_node::jobs::{
+        JobQueue as Desk, JobRequest as JobOrder, Reservation, WorkerContext as Tools, start_workers,
     };
-    pub use image_cloud_node::state::quorum::{NO_QUORUM_AFTER, lost_majority};
-    pub use image_cloud_node::state::{Keys, LOOK_EVERY, Shared};
+    pub use image_cloud_node::services::{
+        AuthenticatedUser as Authenticated, BlobService as KeptPictures, BlobStore as KeptStore,
+        BlobWriter as Arriving, HELD_REQUEST_PERMITS, KvQuery as Question, KvQueryResult as Found,
+        LedgerService as LedgerAccess, MembershipService, Node, Permit as Turn, ReadinessKind as Need,
+        RequestLimits as Limits, RightsService as RightsDesk, ShareLinkBaseUrl as LinkPlace, SignatureClaim as Claim,
+        SignedHeader, UserFilter as WhichUsers, health_warnings as warnings, store_problem as refused,
+    };
+    pub use image_cloud_node::state::quorum::{NO_QUORUM_TIMEOUT as NO_QUORUM_AFTER, lost_majority};
+    pub use image_cloud_node::state::{KEY_CACHE_TTL as LOOK_EVERY, KeyCache as Keys, SharedState as Shared};
 
     pub mod backup {
-        pub use image_cloud_node::services::backup::{Backup, make};
+        pub use image_cloud_node::services::backup::{BackupStream as Backup, start_backup as make};
     }
 
     pub mod cores {
-        pub use image_cloud_node::actor::node_core::{CoreInput, Cores, Effect, Measured, Peers, Settings};
+        pub use image_cloud_node::actor::node_core::{
+            CoreEffect as Effect, CoreInput, CoreSettings as Settings, NodeCore as Cores, Peers, TickSample as Measured,
+        };
     }
 
     pub mod home_network {
@@ -510,69 +609,84 @@ pub mod node {
     }
 
     pub mod logs {
-        pub use image_cloud_node::daemon::log_position::RaftLogs;
+        pub use image_cloud_node::daemon::log_position::RaftLogSource as RaftLogs;
     }
 
     pub mod resources {
-        pub use image_cloud_node::actor::process_stats::{Usage, usage};
+        pub use image_cloud_node::actor::process_stats::{ResourceUsage as Usage, usage};
     }
 
     pub mod sole_member {
-        pub use image_cloud_node::admin::restore::SoleMember;
+        pub use image_cloud_node::admin::restore::RecoveryPlan as SoleMember;
     }
 
     pub mod sole_member_error {
-        pub use image_cloud_node::admin::restore_error::SoleMemberError;
+        pub use image_cloud_node::admin::restore_error::DisasterRecoveryError as SoleMemberError;
     }
 }
 
 pub mod pages {
-    pub use image_cloud_client::web::{Files, Page};
+    pub use image_cloud_client::web::{PageAssets as Files, PageServer as Page};
 
     pub mod gallery {
         pub use image_cloud_client::web::gallery::Gallery;
     }
 
     pub mod live {
-        pub use image_cloud_client::web::dashboard::{LiveError, LivePage, PORT, open, open_recorded, told_of};
+        pub use image_cloud_client::web::dashboard::{
+            DEFAULT_PORT as PORT, LivePage, LivePageError as LiveError, open, open_recorded,
+            with_report_path as told_of,
+        };
 
         pub mod answers {
-            pub use image_cloud_client::web::dashboard::request_stats::Answers;
+            pub use image_cloud_client::web::dashboard::request_stats::ResponseStats as Answers;
         }
 
         pub mod board {
-            pub use image_cloud_client::web::dashboard::lesson_panel::{Board, END, Shown};
+            pub use image_cloud_client::web::dashboard::lesson_panel::{
+                BoardState as Shown, END_LABEL as END, LessonBoard as Board,
+            };
         }
 
         pub mod buttons {
-            pub use image_cloud_client::web::dashboard::actions::{Buttons, Kill, Outcome, Press, What};
+            pub use image_cloud_client::web::dashboard::actions::{
+                ButtonAction as What, ButtonOutcome as Outcome, ButtonPress as Press, Buttons, KillFn as Kill,
+            };
         }
 
         pub mod frame {
             pub use image_cloud_client::web::dashboard::frame::{
-                Figures, Frame, Kind, LinkShown, NodeShown, Scene, Seen, Verdict,
+                Availability as Verdict, ClusterObservation as Scene, Frame, LinkDisplay as LinkShown,
+                LiveMetrics as Figures, NodeDisplay as NodeShown, NodeDisplayKind as Kind, NodeObservation as Seen,
             };
         }
 
         pub mod recent {
-            pub use image_cloud_client::web::dashboard::history::{News, Recent, Sentence, Sentence as Told};
+            pub use image_cloud_client::web::dashboard::history::{
+                FrameBatch as News, FrameHistory as Recent, TimelineEvent as Sentence, TimelineEvent as Told,
+            };
         }
 
         pub mod recorded {
-            pub use image_cloud_client::web::dashboard::replay::{Recorded, Report, RunError, play};
+            pub use image_cloud_client::web::dashboard::replay::{
+                RecordedRun as Recorded, RecordingError as RunError, RunReport as Report, build_frames as play,
+            };
         }
 
         pub mod watch {
-            pub use image_cloud_client::web::dashboard::poller::Watch;
+            pub use image_cloud_client::web::dashboard::poller::ClusterMonitor as Watch;
         }
     }
 }
 
 pub mod peers {
-    pub use image_cloud_client::p2p::{Connections, HandOut, Offered, PeerError, Progress, fetch};
+    pub use image_cloud_client::p2p::{
+        IncomingOffer as Offered, P2pServer as HandOut, PeerClients as Connections, ProgressFn as Progress,
+        TransferError as PeerError, fetch,
+    };
 
     pub mod tls {
-        pub use image_cloud_client::p2p::tls::{answering, calling};
+        pub use image_cloud_client::p2p::tls::{client_config as calling, server_config as answering};
     }
 }
 
@@ -584,7 +698,8 @@ pub mod protocol {
 
     pub mod backup {
         pub use image_cloud_base::protocol::backup::{
-            Amount, BACKUP_LIMIT_BYTES, BackupError, Check, Description, FormerMember, read, write,
+            BackupError, BackupMember as FormerMember, BackupMetadata as Description, BackupVerifier as Check,
+            MAX_BACKUP_BYTES as BACKUP_LIMIT_BYTES, RecordCounts as Amount, read, write,
         };
 
         pub mod route {
@@ -593,19 +708,20 @@ pub mod protocol {
     }
 
     pub mod cause {
-        pub use image_cloud_base::protocol::election_cause::Cause;
+        pub use image_cloud_base::protocol::election_cause::ElectionCause as Cause;
     }
 
     pub mod codec {
         pub use image_cloud_base::protocol::codec::{
-            CodecError, LIMIT_BYTES, SNAPSHOT_LIMIT_BYTES, decode, decode_snapshot, encode, encode_into,
-            encode_snapshot, hash, write,
+            CodecError, MAX_MESSAGE_BYTES as LIMIT_BYTES, MAX_SNAPSHOT_BYTES as SNAPSHOT_LIMIT_BYTES, decode,
+            decode_snapshot, encode, encode_into, encode_snapshot, hash, write,
         };
     }
 
     pub mod election {
         pub use image_cloud_base::protocol::election::{
-            Campaign, Cause, ElectionMessage, ElectionResult, Finding, Heartbeat, RoundId, Standing,
+            CampaignKind as Campaign, CandidateStatus as Standing, ElectionCause as Cause, ElectionMessage,
+            ElectionResult, Heartbeat, ProbeVerdict as Finding, RoundId,
         };
     }
 
@@ -614,25 +730,30 @@ pub mod protocol {
     }
 
     pub mod fault {
-        pub use image_cloud_base::protocol::network_faults::{FaultError, LinkFault, in_words, sides};
+        pub use image_cloud_base::protocol::network_faults::{
+            FaultError, LinkFault, find_partitions as sides, format_faults as in_words,
+        };
     }
 
     pub mod frame {
         pub use image_cloud_base::protocol::frame::{
-            ForeignProtocol, HELLO_LIMIT_BYTES, Hello, Lane, MAGIC, NodeFrame, Opaque, OtherLevel, PREAMBLE_BYTES,
-            Purpose, Refusal, Welcome, level_of, preamble, time_on_the_way,
+            ConnectionKind as Purpose, HandshakeRejection as Refusal, Hello, HelloResponse as Welcome, MAGIC,
+            MAX_HANDSHAKE_BYTES as HELLO_LIMIT_BYTES, NodeFrame, OpaqueBytes as Opaque, PREAMBLE_BYTES,
+            RaftLane as Lane, UnknownProtocolError as ForeignProtocol, VersionMismatchError as OtherLevel,
+            max_transfer_time as time_on_the_way, parse_preamble as level_of, preamble,
         };
     }
 
     pub mod invitation {
         pub use image_cloud_base::protocol::invitation::{
-            BEGINNING, Fingerprint, InvitationLine, NoInvitation, SECRET_BYTES, secret_text,
+            CODE_PREFIX as BEGINNING, Fingerprint, InvitationCode as InvitationLine,
+            ParseInvitationError as NoInvitation, SECRET_BYTES, encode_secret as secret_text,
         };
     }
 
     pub mod job {
         pub use image_cloud_base::protocol::job::{
-            Announcement, EncryptionRequest, EncryptionResponse, Label, Operation, SealForm,
+            Announcement, EncryptionRequest, EncryptionResponse, Label, Operation, SealFormat as SealForm,
         };
 
         pub mod route {
@@ -646,11 +767,12 @@ pub mod protocol {
 
     pub mod kept {
         pub use image_cloud_base::protocol::blobs::{
-            FileHash, KeptFile, KeptOffer, KeptRequest, KeptResponse, PIECE_BYTES,
+            BlobRef as KeptFile, BlobRequest as KeptRequest, BlobResponse as KeptResponse, CHUNK_BYTES as PIECE_BYTES,
+            FileHash, OfferBlob as KeptOffer,
         };
 
         pub mod route {
-            pub use image_cloud_base::protocol::blobs::route::KEPT;
+            pub use image_cloud_base::protocol::blobs::route::BLOBS as KEPT;
         }
     }
 
@@ -660,62 +782,75 @@ pub mod protocol {
 
     pub mod kv {
         pub use image_cloud_base::protocol::kv::{
-            BESIDE_VALUE_BYTES, Batch, BatchOperation, Bulk, BulkAnswer, BulkAnswers, BulkRequest, Changed, Item,
-            KEY_LIMIT_BYTES, Listed, MOST_KEY_BYTES, MOST_VALUE_BYTES, OPERATIONS_LIMIT, StateHash, VALUE_LIMIT_BYTES,
-            Written, text_of, text_or_base64,
+            Batch, BatchOperation, BulkBody as Bulk, BulkRequest, BulkResponse as BulkAnswers,
+            BulkResult as BulkAnswer, DEFAULT_MAX_KEY_BYTES as KEY_LIMIT_BYTES,
+            DEFAULT_MAX_VALUE_BYTES as VALUE_LIMIT_BYTES, KvItem as Item, ListResponse as Listed,
+            MAX_KEY_BYTES as MOST_KEY_BYTES, MAX_OPERATIONS as OPERATIONS_LIMIT,
+            MAX_REQUEST_OVERHEAD_BYTES as BESIDE_VALUE_BYTES, MAX_VALUE_BYTES as MOST_VALUE_BYTES, StateHash,
+            WatchEvent as Changed, WriteResponse as Written, as_printable_text as text_of, text_or_base64,
         };
 
         pub mod route {
             pub use image_cloud_base::protocol::kv::route::{
-                BULK, COMMIT, CREATE_REVISION, EXPIRES, HASH, KEY, KV, MOD_REVISION, REVISION, VERSION, WATCH, key_of,
-                of_key,
+                BULK, COMMIT, CREATE_REVISION, EXPIRES, HASH, KEY, KV, MOD_REVISION, REVISION, VERSION, WATCH,
+                key_to_path as of_key, path_to_key as key_of,
             };
         }
     }
 
     pub mod ledger {
         pub use image_cloud_base::protocol::ledger::{
-            Answer, Caller, Change, Done, Expectation, KeyValue, KvOperation, KvResult, Refused, RefusedWhy, Request,
-            Stamp, Write,
+            Caller, CommandOutput as Done, CommandRejection as Refused, CommandResult as Answer, Expectation, KeyValue,
+            KvChange as Change, KvOperation, KvResult, LedgerError as RefusedWhy, LedgerRequest as Request,
+            LedgerTime as Stamp, WriteCommand as Write,
         };
     }
 
     pub mod letters {
         pub use image_cloud_base::protocol::inbox::{
-            FileHash, KEPT_MS, LETTERS_LIMIT, Letter, LetterAction, LetterAnswer, LetterCommand, LetterDone,
-            LetterRequest, LetterState, Letters, MOST_ADDRESSES, Matter, NewLetter, OPEN_OFFERS, OPEN_REQUESTS,
-            PRESENT_MS, Presence, WAITING_MS,
+            FileHash, INBOX_ITEM_TTL_MS as KEPT_MS, InboxAction as LetterAction, InboxCommand as LetterCommand,
+            InboxItem as Letter, InboxItemKind as Matter, InboxItemState as LetterState, InboxOutcome as LetterDone,
+            InboxPage as Letters, InboxRequest as LetterRequest, InboxResponse as LetterAnswer,
+            MAX_INBOX_PAGE_SIZE as LETTERS_LIMIT, MAX_OPEN_OFFERS as OPEN_OFFERS, MAX_OPEN_REQUESTS as OPEN_REQUESTS,
+            MAX_PRESENCE_ADDRESSES as MOST_ADDRESSES, NewInboxItem as NewLetter, PRESENCE_TTL_MS as PRESENT_MS,
+            Presence, RELAY_WAIT_TIMEOUT_MS as WAITING_MS,
         };
 
         pub mod route {
-            pub use image_cloud_base::protocol::inbox::route::{JOINT, LETTERS};
+            pub use image_cloud_base::protocol::inbox::route::{INBOX as LETTERS, RELAY as JOINT};
         }
     }
 
     pub mod level {
-        pub use image_cloud_base::protocol::cluster_version::Level;
+        pub use image_cloud_base::protocol::cluster_version::ClusterVersion as Level;
     }
 
     pub mod links {
         pub use image_cloud_base::protocol::share_links::{
-            LIST_PURPOSE, LONGEST_MS, LinkAction, LinkCommand, LinkLook, LinkMade, LinkRequest, LinkView,
-            LinkViewRequest, LinkedPicture, Links, MOST_PICTURES, NewLink, OPEN_LINKS, PictureLink, TOKEN_PURPOSE,
-            VIEW_MS, link_id,
+            CreateShareLinkRequest as LinkRequest, CreateShareLinkResponse as LinkMade, LIST_PURPOSE,
+            MAX_IMAGES_PER_LINK as MOST_PICTURES, MAX_LINK_TTL_MS as LONGEST_MS, MAX_OPEN_LINKS as OPEN_LINKS,
+            NewShareLink as NewLink, ShareLinkAction as LinkAction, ShareLinkCommand as LinkCommand,
+            ShareLinkImage as LinkedPicture, ShareLinkList as Links, ShareLinkStatus as LinkLook,
+            ShareLinkSummary as PictureLink, ShareLinkViewRequest as LinkViewRequest,
+            ShareLinkViewResponse as LinkView, TOKEN_PURPOSE, VIEW_TTL_MS as VIEW_MS, link_id,
         };
 
         pub mod route {
-            pub use image_cloud_base::protocol::share_links::route::LINKS;
+            pub use image_cloud_base::protocol::share_links::route::SHARE_LINKS as LINKS;
         }
     }
 
     pub mod log {
-        pub use image_cloud_base::protocol::log_tail::{ENTRIES_LIMIT, LogEnd, LogEntry};
+        pub use image_cloud_base::protocol::log_tail::{LogEntry, LogTail as LogEnd, MAX_ENTRIES as ENTRIES_LIMIT};
     }
 
     pub mod membership {
         pub use image_cloud_base::protocol::membership::{
-            Change, ChangeRequest, Changed, Introduction, LONGEST_WAIT_MS, MEMBERS_LIMIT, MemberRole, MemberStatus,
-            Members, NEARLY_CAUGHT_UP, PEER_PORT_DISTANCE, Place, WAIT_MS, majority, warning_of_size,
+            DEFAULT_CATCH_UP_TIMEOUT_MS as WAIT_MS, MAX_CATCH_UP_LAG as NEARLY_CAUGHT_UP,
+            MAX_CATCH_UP_TIMEOUT_MS as LONGEST_WAIT_MS, MAX_MEMBERS as MEMBERS_LIMIT, MemberAddresses as Place,
+            MemberList as Members, MemberRole, MemberStatus, MembershipChangeKind as Change,
+            MembershipChangeRequest as ChangeRequest, MembershipChangeResponse as Changed, NodeInfo as Introduction,
+            PEER_PORT_OFFSET as PEER_PORT_DISTANCE, cluster_size_warning as warning_of_size, majority,
         };
 
         pub mod route {
@@ -728,175 +863,213 @@ pub mod protocol {
     }
 
     pub mod refused {
-        pub use image_cloud_base::protocol::ledger_error::{LetterState, MOST_RIGHTS, MOST_VIEWS, RefusedWhy};
+        pub use image_cloud_base::protocol::ledger_error::{
+            InboxItemState as LetterState, LedgerError as RefusedWhy, MAX_RIGHTS as MOST_RIGHTS,
+            MAX_VIEWS as MOST_VIEWS,
+        };
     }
 
     pub mod rights {
         pub use image_cloud_base::protocol::rights::{
-            AuditEntry, ImageAction, ImageCommand, ImageDone, ImageRecord, Link, MOST_RIGHTS, MOST_VIEWS, Right,
-            WrapTerms, check_rights, first_link,
+            AuditEntry, ImageAction, ImageCommand, ImageOutcome as ImageDone, ImageRecord, Link,
+            MAX_RIGHTS as MOST_RIGHTS, MAX_VIEWS as MOST_VIEWS, Right, WrapTerms, check_rights,
+            genesis_link as first_link,
         };
     }
 
     pub mod sharing {
         pub use image_cloud_base::protocol::sharing::{
-            ClusterIdentity, HeaderAnswer, HeaderRequest, Images, Invitation, InvitationRequest, Look, LookRequest,
-            OwnedImage, OwnersLook, Registration, RightsAnswer, RightsRequest, Rotation, UserChanged, Users,
-            parse_rights,
+            ClusterIdentity, HeaderRequest, HeaderResponse as HeaderAnswer, ImageList as Images, Invitation,
+            InvitationRequest, KeyRotation as Rotation, OwnedImage, OwnerDetails as OwnersLook, Registration,
+            RightsInfo as Look, RightsInfoRequest as LookRequest, RightsRequest, RightsResponse as RightsAnswer,
+            UserChangeResponse as UserChanged, UserList as Users, parse_rights,
         };
 
         pub mod route {
             pub use image_cloud_base::protocol::sharing::route::{
-                HEADER, IDENTITY, IMAGES, INVITATIONS, KEYS, LOOK, RIGHTS, USER, USERS,
+                HEADER, IDENTITY, IMAGES, INVITATIONS, KEYS, RIGHTS, RIGHTS_INFO as LOOK, USER, USERS,
             };
         }
     }
 
     pub mod status {
         pub use image_cloud_base::protocol::status::{
-            Leadership, NodeState, NodeStatus, OldCopy, PeerStatus, RaftRole, Resources, StandbyAnswer, Upgraded,
-            Warning, WarningAbout, WrongClock,
+            ClockSkew as WrongClock, Leadership, NodeResources as Resources, NodeState, NodeStatus, PeerStatus,
+            RaftRole, StaleData as OldCopy, StandbyResponse as StandbyAnswer, UpgradeResponse as Upgraded, Warning,
+            WarningKind as WarningAbout,
         };
     }
 
     pub mod sync {
         pub use image_cloud_base::protocol::state_sync::{
-            END_OF_FAILURE, FailCommand, PlacementEntry, StateSync, StateSyncResponse,
+            FailCommand, PlacementEntry, RECOVER_COMMAND as END_OF_FAILURE, StateSync, StateSyncResponse,
         };
     }
 
     pub mod typed {
-        pub use image_cloud_base::units::parse::{duration, milliseconds, whole};
+        pub use image_cloud_base::units::parse::{
+            integer_parser as whole, parse_duration as duration, parse_millis as milliseconds,
+        };
     }
 
     pub mod user {
         pub use image_cloud_base::protocol::user::{
-            Admission, BodyHash, Date, InvitationId, NAME_LIMIT, PublicKey, SIGNED_WITHIN_MS, Signed, User,
-            UserCommand, UserKeys, check_name, reader,
+            Admission, BodyHash, InvitationId, MAX_NAME_BYTES as NAME_LIMIT, MAX_SIGNATURE_SKEW_MS as SIGNED_WITHIN_MS,
+            PublicKey, SignatureInfo as Signed, UnixMillis as Date, User, UserCommand, UserKeys, check_name,
+            resolve_recipient as reader,
         };
     }
 
     pub mod words {
-        pub use image_cloud_base::units::format::{count, duration, listed, size};
+        pub use image_cloud_base::units::format::{
+            format_duration as duration, format_list as listed, format_size as size, pluralize as count,
+        };
     }
 }
 
 pub mod raft {
     pub use image_cloud_node::raft::{
-        Applied, CampaignError, Command, Forgotten, HandOverError, HashError, MembershipError, Outcome, ProposeError,
-        RaftError, RaftNode, RaftSettings, RaftTransport, Replica, TransportError, Written, reserved,
+        AppliedCommand as Applied, AppliedWrite as Written, CampaignError, Command, CommandOutcome as Outcome,
+        HashError, LeadershipTransferError as HandOverError, MembershipError, ProposeError, RaftConfig as RaftSettings,
+        RaftError, RaftNode, RaftTransport, Replica, RevisionCompacted as Forgotten, TransportError,
+        reserved_bytes as reserved,
     };
 
     pub mod error {
-        pub use image_cloud_node::raft::error::{CampaignError, HandOverError, HashError, ProposeError, RaftError};
+        pub use image_cloud_node::raft::error::{
+            CampaignError, HashError, LeadershipTransferError as HandOverError, ProposeError, RaftError,
+        };
     }
 
     pub mod forward {}
 
     pub mod group {
-        pub use image_cloud_node::raft::group::{ANSWER_LIMIT, ANSWER_WAIT, ELECTION_WAIT, Group, no_answer_in_time};
+        pub use image_cloud_node::raft::group::{
+            LOCAL_RAFT_TIMEOUT as ELECTION_WAIT, PEER_RPC_TIMEOUT as ANSWER_WAIT, REQUEST_TIMEOUT as ANSWER_LIMIT,
+            RaftGroup as Group, request_timeout_error as no_answer_in_time,
+        };
     }
 
     pub mod log_end {
-        pub use image_cloud_node::raft::log_tail::of_directory;
+        pub use image_cloud_node::raft::log_tail::tail_from_directory as of_directory;
     }
 
     pub mod log_store {
-        pub use image_cloud_node::raft::log_store::{LogFiles, LogStore, SEGMENT_BYTES, read_files};
+        pub use image_cloud_node::raft::log_store::{LogDump as LogFiles, LogStore, SEGMENT_BYTES, read_files};
     }
 
     pub mod machine {
-        pub use image_cloud_node::raft::state_machine::{Applied, Machine};
+        pub use image_cloud_node::raft::state_machine::{AppliedState as Applied, StateMachine as Machine};
     }
 
     pub mod messages {
         pub use image_cloud_node::raft::messages::{
-            Append, Appended, AskForVote, Chunk, Envelope, NotTransferred, Request, Response, Transfer, Voted,
+            AppendRequest as Append, AppendResponse as Appended, Envelope, Request, RequestVoteRequest as AskForVote,
+            RequestVoteResponse as Voted, Response, SnapshotChunk as Chunk, TransferError as NotTransferred,
+            TransferRequest as Transfer,
         };
     }
 
     pub mod snapshot {
-        pub use image_cloud_node::raft::snapshot::{FileSnapshots, SnapshotStore, StoredSnapshot};
+        pub use image_cloud_node::raft::snapshot::{FileSnapshotStore as FileSnapshots, SnapshotStore, StoredSnapshot};
     }
 
     pub mod state {
-        pub use image_cloud_node::raft::state::{ELECTIONS_LIMIT, REMOVED_LIMIT, State};
+        pub use image_cloud_node::raft::state::{
+            MAX_ELECTION_HISTORY as ELECTIONS_LIMIT, MAX_REMOVED_MEMBERS as REMOVED_LIMIT, ReplicatedState as State,
+        };
     }
 
     pub mod sync_clock {
-        pub use image_cloud_node::raft::stall_timer::WaitClock as SyncClock;
+        pub use image_cloud_node::raft::stall_timer::StallTimer as SyncClock;
     }
 
     pub mod types {
         pub use image_cloud_node::raft::types::{
-            Command, CommittedTerm, Entry, LeaderId, LogId, Outcome, Payload, Snapshot, SnapshotMeta, StoredMembership,
-            Tokio, Types, Vote, position,
+            Command, CommandOutcome as Outcome, CommittedTerm, Entry, LeaderId, LogId, Payload, Snapshot, SnapshotMeta,
+            StoredMembership, Tokio, TypeConfig as Types, Vote, log_position as position,
         };
     }
 
     pub mod wait_clock {
-        pub use image_cloud_node::raft::stall_timer::WaitClock;
+        pub use image_cloud_node::raft::stall_timer::StallTimer as WaitClock;
     }
 }
 
 pub mod runner {
     pub use image_cloud_client::runner::{
-        BoundedFile, Chosen, Inputs, Log, Plan, Processes, Runner, RunnerError, Say, free_place, listens,
+        CombinedLog as Log, NodeProcesses as Processes, ProgressSender as Say, RotatingFile as BoundedFile, Runner,
+        RunnerConfig as Plan, RunnerError, SelectedCluster as Chosen, StdinHandles as Inputs,
+        find_free_addresses as free_place, is_listening as listens,
     };
 
     pub mod control {
-        pub use image_cloud_client::runner::control_socket::{Control, Request, ask, ended};
+        pub use image_cloud_client::runner::control_socket::{
+            ControlRequest as Request, ControlServer as Control, send_request as ask, wait_for_exit as ended,
+        };
     }
 }
 
 pub mod scheduling {
-    pub use image_cloud_base::scheduling::{bulk, bulk_in_the_background};
+    pub use image_cloud_base::scheduling::{
+        set_background_scheduling as bulk_in_the_background, set_batch_scheduling as bulk,
+    };
 }
 
 pub mod signals {
-    pub use image_cloud_base::signals::{Interrupt, StopSignals};
+    pub use image_cloud_base::signals::{ShutdownListener as StopSignals, ShutdownSignal as Interrupt};
 }
 
 pub mod time {
-    pub use image_cloud_base::time::{Moment, local_date, local_moment, local_time_of_day, now, unix_millis, utc_date};
+    pub use image_cloud_base::time::{
+        MonotonicTime as Moment, format_local as local_date, format_local_millis as local_moment,
+        format_local_time as local_time_of_day, format_utc as utc_date, now, unix_millis,
+    };
 }
 
 pub mod transport {
     pub use image_cloud_node::transport::{
-        CONNECT_TIMEOUT, CallError, DialError, Faults, Gate, LinkSettings, Links, NodeTls, OwnStatus, probe,
+        CONNECT_TIMEOUT, DialError, MembershipStatus as OwnStatus, NetworkFaults as Faults, NetworkGate as Gate,
+        NodeTls, PeerPool as Links, RpcError as CallError, TransportConfig as LinkSettings, probe,
     };
 
     pub mod dial {
-        pub use image_cloud_node::transport::dial::{Connection, DialError, Target, dial, probe};
+        pub use image_cloud_node::transport::dial::{Connection, DialError, DialTarget as Target, dial, probe};
     }
 
     pub mod faults {
-        pub use image_cloud_node::transport::faults::{Faults, Outlet};
+        pub use image_cloud_node::transport::faults::{FaultInjector as Outlet, NetworkFaults as Faults};
     }
 
     pub mod gate {
-        pub use image_cloud_node::transport::failure_gate::Gate;
+        pub use image_cloud_node::transport::failure_gate::NetworkGate as Gate;
     }
 
     pub mod listener {
-        pub use image_cloud_node::transport::listener::{Inbound, ListenerSettings, serve};
+        pub use image_cloud_node::transport::listener::{
+            ListenerConfig as ListenerSettings, PeerMessageHandler as Inbound, serve,
+        };
     }
 
     pub mod logs {
-        pub use image_cloud_node::transport::log_position::Logs;
+        pub use image_cloud_node::transport::log_position::LogStatus as Logs;
     }
 
     pub mod names {
-        pub use image_cloud_node::transport::dns::{NoAddress, look_up, resolve, unanswered};
+        pub use image_cloud_node::transport::dns::{
+            ResolveError as NoAddress, pending_lookup_error as unanswered, resolve, resolve_blocking as look_up,
+        };
     }
 
     pub mod tls {
-        pub use image_cloud_node::transport::tls::{Accepted, HandshakeError, NodeTls, PeerStream, Refused, TlsFault};
+        pub use image_cloud_node::transport::tls::{
+            AuthenticatedStream as Accepted, HandshakeError, NodeTls, PeerStream, RejectedStream as Refused, TlsFault,
+        };
     }
 
     pub mod wire {
         pub use image_cloud_node::transport::framing::{
-            FRAME_TIMEOUT, FrameReader, WireError, encode_frame, write_within,
+            FRAME_TIMEOUT, FrameReader, WireError, encode_frame, write_with_timeout as write_within,
         };
     }
 }
@@ -913,7 +1086,9 @@ pub mod upkeep {
     }
 
     pub mod key_command {
-        pub use image_cloud_node::admin::key_command::{KeyPlace, list, new_token, retire, rotate};
+        pub use image_cloud_node::admin::key_command::{
+            KeyLocation as KeyPlace, list, retire, rotate, rotate_admin_token as new_token,
+        };
     }
 
     pub mod reset {
@@ -921,10 +1096,10 @@ pub mod upkeep {
     }
 
     pub mod restore {
-        pub use image_cloud_node::admin::restore::{SoleMember, rehearse};
+        pub use image_cloud_node::admin::restore::{RecoveryPlan as SoleMember, verify_backup as rehearse};
     }
 
     pub mod restore_error {
-        pub use image_cloud_node::admin::restore_error::SoleMemberError;
+        pub use image_cloud_node::admin::restore_error::DisasterRecoveryError as SoleMemberError;
     }
 }

@@ -6,63 +6,63 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, OPERATIONS_LIMIT, route};
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, MAX_OPERATIONS, route};
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientSettings, Cluster};
 use testkit::wait_for;
 use tokio::task::LocalSet;
 
-use crate::leader_change::{self, Change};
-use crate::load::{Load, Operation, VALUE_BYTES};
+use crate::leader_change::{self, LeaderChange};
+use crate::load::{LoadGenerator, Operation, VALUE_BYTES};
 use crate::servers::{Servers, System};
-use crate::session::CLIENTS_A_CONNECTION;
-use crate::support::{argument, machine};
+use crate::session::CLIENTS_PER_CONNECTION;
+use crate::support::{arg_or, describe_machine};
 
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_BATCHES: usize = 8;
 
-const LOAD: Duration = Duration::from_secs(10);
+const LOAD_DURATION: Duration = Duration::from_secs(10);
 
 /// Prints the results for each store size.
 pub fn run(system: &System) {
-    let most: usize = argument("--keys", 1_000_000);
-    println!("{}; 3 nodes, values of {VALUE_BYTES} bytes", machine());
+    let max_keys: usize = arg_or("--keys", 1_000_000);
+    println!("{}; 3 nodes, values of {VALUE_BYTES} bytes", describe_machine());
     println!("    keys   MiB a node   bytes a key   puts/s, p99    backup   start of a node   no write after kill -9");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
-        for keys in [10_000, 100_000, 1_000_000].into_iter().filter(|keys| *keys <= most) {
+        for keys in [10_000, 100_000, 1_000_000].into_iter().filter(|keys| *keys <= max_keys) {
             let mut servers = Servers::start(system).await;
-            let empty = servers.memory_mib();
-            fill(&servers, keys).await;
+            let empty_memory = servers.memory_mib();
+            preload(&servers, keys).await;
             let memory = servers.memory_mib();
-            let a_key = (memory - empty) * f64::from(1 << 20) / keys as f64;
-            let load =
-                Load::connect(&servers, Operation::Put(VALUE_BYTES), 64, CLIENTS_A_CONNECTION).await.run(LOAD).await;
-            servers.follow().await;
+            let bytes_per_key = (memory - empty_memory) * f64::from(1 << 20) / keys as f64;
+            let measurement =
+                LoadGenerator::connect(&servers, Operation::Put(VALUE_BYTES), 64, CLIENTS_PER_CONNECTION).await.run(LOAD_DURATION).await;
+            servers.refresh_leader().await;
             let Servers::Ours { cluster, leader } = &mut servers else { return };
-            let begun = now();
-            cluster.done(&format!("backup {} --force", cluster.directory().join("copy.icb").display())).await;
-            let backup = now().since(begun).as_secs_f64();
+            let started_at = now();
+            cluster.run_client_ok(&format!("backup {} --force", cluster.directory().join("copy.icb").display())).await;
+            let backup = now().since(started_at).as_secs_f64();
             let follower = *leader % 3 + 1;
             cluster.kill(follower);
-            let begun = now();
+            let started_at = now();
             cluster.spawn(follower);
             let url = format!("{}{}/g{}", cluster.url(follower), route::KV, keys - 1);
-            wait_for("the node reads", async || reqwest::get(&url).await.ok().filter(|it| it.status().is_success()))
+            wait_for("the node reads", async || reqwest::get(&url).await.ok().filter(|response| response.status().is_success()))
                 .await;
-            let start = now().since(begun);
-            let gap = leader_change::gap_ms(&*leader_change::observed(cluster, Change::Kill, 1).await);
+            let restart_time = now().since(started_at);
+            let gap = leader_change::max_gap_ms(&*leader_change::run_trial(cluster, LeaderChange::Kill, 1).await);
             println!(
-                "{keys:>8} {memory:>12.0} {a_key:>13.0} {:>8.0}, {:>3.0} ms {backup:>7.2} s {:>13.2} s {gap:>21.0} ms",
-                load.per_second,
-                load.p99_ms,
-                start.as_secs_f64()
+                "{keys:>8} {memory:>12.0} {bytes_per_key:>13.0} {:>8.0}, {:>3.0} ms {backup:>7.2} s {:>13.2} s {gap:>21.0} ms",
+                measurement.throughput,
+                measurement.p99_ms,
+                restart_time.as_secs_f64()
             );
         }
     });
 }
 
 /// Preloads the store with `keys` keys.
-async fn fill(servers: &Servers, keys: usize) {
+async fn preload(servers: &Servers, keys: usize) {
     let Servers::Ours { cluster, .. } = servers else { return };
     let addresses = (1..=3).map(|node| cluster.url(node).parse().unwrap()).collect();
     let client = Cluster::new(ClientSettings::new(addresses, 1)).unwrap();
@@ -71,12 +71,12 @@ async fn fill(servers: &Servers, keys: usize) {
             let (key, value) = (format!("g{key}"), Some("v".repeat(VALUE_BYTES)));
             BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }
         };
-        let operations = (first..keys.min(first + OPERATIONS_LIMIT)).map(put).collect();
+        let operations = (first..keys.min(first + MAX_OPERATIONS)).map(put).collect();
         let id = RequestId((1 << 100 | first as u128).to_be_bytes());
         client.write(id, &Batch { operations }).await.unwrap();
     };
-    let firsts: Vec<usize> = (0..keys).step_by(OPERATIONS_LIMIT).collect();
-    for some in firsts.chunks(AT_ONCE) {
-        join_all(some.iter().map(|first| write(*first))).await;
+    let batch_starts: Vec<usize> = (0..keys).step_by(MAX_OPERATIONS).collect();
+    for chunk in batch_starts.chunks(MAX_CONCURRENT_BATCHES) {
+        join_all(chunk.iter().map(|first| write(*first))).await;
     }
 }

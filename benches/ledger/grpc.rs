@@ -10,13 +10,13 @@ use tokio::net::TcpStream;
 /// An HTTP/2 connection, shared by all clones.
 #[derive(Clone)]
 pub struct Channel {
-    requests: SendRequest<Bytes>,
+    sender: SendRequest<Bytes>,
     authority: String,
 }
 
 /// A key's value and modification revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Current {
+pub struct VersionedValue {
     pub value: Bytes,
     pub mod_revision: u64,
 }
@@ -25,20 +25,20 @@ impl Channel {
     pub async fn open(address: &str) -> io::Result<Channel> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let (requests, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
+        let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         // The connection task exits when the last clone of the channel is dropped.
         drop(tokio::spawn(connection));
-        Ok(Channel { requests, authority: address.to_owned() })
+        Ok(Channel { sender, authority: address.to_owned() })
     }
 
     /// Returns the responding member's ID and the ID of its known leader.
     pub async fn status(&mut self) -> io::Result<(u64, u64)> {
-        let answer = self.call("/etcdserverpb.Maintenance/Status", BytesMut::new()).await?;
+        let reply = self.call("/etcdserverpb.Maintenance/Status", BytesMut::new()).await?;
         let (mut member, mut leader) = (0, 0);
-        for (field, value) in Fields(&answer) {
+        for (field, value) in FieldIter(&reply) {
             match (field, value) {
-                (1, Value::Bytes(header)) => member = number(header, 2),
-                (4, Value::Number(id)) => leader = id,
+                (1, FieldValue::Bytes(header)) => member = read_varint_field(header, 2),
+                (4, FieldValue::Varint(id)) => leader = id,
                 _ => {}
             }
         }
@@ -46,48 +46,48 @@ impl Channel {
     }
 
     pub async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<()> {
-        self.call("/etcdserverpb.KV/Put", put_request(key, value)).await.map(drop)
+        self.call("/etcdserverpb.KV/Put", encode_put_request(key, value)).await.map(drop)
     }
 
-    /// Reads a key, returning an empty value if it is absent. The read is linearizable unless `may_be_old` is set.
-    pub async fn get(&mut self, key: &str, may_be_old: bool) -> io::Result<Current> {
-        let mut request = range_request(key);
-        if may_be_old {
-            put_number(&mut request, 7, 1); // serializable
+    /// Reads a key, returning an empty value if it is absent. The read is linearizable unless `allow_stale` is set.
+    pub async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<VersionedValue> {
+        let mut request = encode_range_request(key);
+        if allow_stale {
+            put_varint_field(&mut request, 7, 1); // serializable
         }
-        let answer = self.call("/etcdserverpb.KV/Range", request).await?;
-        Ok(first_of_range(&answer).unwrap_or_default())
+        let reply = self.call("/etcdserverpb.KV/Range", request).await?;
+        Ok(parse_first_kv(&reply).unwrap_or_default())
     }
 
     /// Writes `value` if the key's modification revision equals `mod_revision`, and returns the new revision. Otherwise
     /// returns the key's current value.
-    pub async fn swap(
+    pub async fn compare_and_swap(
         &mut self,
         key: &str,
         mod_revision: u64,
         value: &[u8],
-    ) -> io::Result<Result<u64, Option<Current>>> {
+    ) -> io::Result<Result<u64, Option<VersionedValue>>> {
         let mut compare = BytesMut::new();
-        put_number(&mut compare, 2, 2); // target: MOD; result defaults to EQUAL
-        put_bytes(&mut compare, 3, key.as_bytes());
-        put_number(&mut compare, 6, mod_revision);
+        put_varint_field(&mut compare, 2, 2); // target: MOD; result defaults to EQUAL
+        put_bytes_field(&mut compare, 3, key.as_bytes());
+        put_varint_field(&mut compare, 6, mod_revision);
         let (mut success, mut failure) = (BytesMut::new(), BytesMut::new());
-        put_bytes(&mut success, 2, &put_request(key, value));
-        put_bytes(&mut failure, 1, &range_request(key));
+        put_bytes_field(&mut success, 2, &encode_put_request(key, value));
+        put_bytes_field(&mut failure, 1, &encode_range_request(key));
         let mut request = BytesMut::new();
-        put_bytes(&mut request, 1, &compare);
-        put_bytes(&mut request, 2, &success);
-        put_bytes(&mut request, 3, &failure);
-        let answer = self.call("/etcdserverpb.KV/Txn", request).await?;
+        put_bytes_field(&mut request, 1, &compare);
+        put_bytes_field(&mut request, 2, &success);
+        put_bytes_field(&mut request, 3, &failure);
+        let reply = self.call("/etcdserverpb.KV/Txn", request).await?;
         let (mut revision, mut succeeded, mut current) = (0, false, None);
-        for (field, value) in Fields(&answer) {
+        for (field, value) in FieldIter(&reply) {
             match (field, value) {
-                (1, Value::Bytes(header)) => revision = number(header, 3),
-                (2, Value::Number(flag)) => succeeded = flag == 1,
-                (3, Value::Bytes(response)) => {
-                    current = Fields(response).find_map(|(_, value)| match value {
-                        Value::Bytes(range) => first_of_range(range),
-                        Value::Number(_) => None,
+                (1, FieldValue::Bytes(header)) => revision = read_varint_field(header, 3),
+                (2, FieldValue::Varint(flag)) => succeeded = flag == 1,
+                (3, FieldValue::Bytes(response)) => {
+                    current = FieldIter(response).find_map(|(_, value)| match value {
+                        FieldValue::Bytes(range) => parse_first_kv(range),
+                        FieldValue::Varint(_) => None,
                     });
                 }
                 _ => {}
@@ -106,47 +106,47 @@ impl Channel {
         framed.put_u32(message.len() as u32);
         framed.extend_from_slice(&message);
 
-        let mut requests = self.requests.clone().ready().await.map_err(io::Error::other)?;
-        let (response, mut body) = requests.send_request(request, false).map_err(io::Error::other)?;
+        let mut sender = self.sender.clone().ready().await.map_err(io::Error::other)?;
+        let (response, mut body) = sender.send_request(request, false).map_err(io::Error::other)?;
         body.send_data(framed.freeze(), true).map_err(io::Error::other)?;
         let mut response = response.await.map_err(io::Error::other)?.into_body();
-        let mut answer = BytesMut::new();
+        let mut reply = BytesMut::new();
         while let Some(data) = response.data().await {
             let data = data.map_err(io::Error::other)?;
             response.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
-            answer.extend_from_slice(&data);
+            reply.extend_from_slice(&data);
         }
         let trailers = response.trailers().await.map_err(io::Error::other)?.unwrap_or_default();
-        if trailers.get("grpc-status").is_none_or(|status| status != "0") || answer.len() < 5 {
+        if trailers.get("grpc-status").is_none_or(|status| status != "0") || reply.len() < 5 {
             return Err(io::Error::other(format!("etcd refused: {trailers:?}")));
         }
-        Ok(answer.split_off(5))
+        Ok(reply.split_off(5))
     }
 }
 
-fn put_request(key: &str, value: &[u8]) -> BytesMut {
+fn encode_put_request(key: &str, value: &[u8]) -> BytesMut {
     let mut message = BytesMut::with_capacity(key.len() + value.len() + 8);
-    put_bytes(&mut message, 1, key.as_bytes());
-    put_bytes(&mut message, 2, value);
+    put_bytes_field(&mut message, 1, key.as_bytes());
+    put_bytes_field(&mut message, 2, value);
     message
 }
 
-fn range_request(key: &str) -> BytesMut {
+fn encode_range_request(key: &str) -> BytesMut {
     let mut message = BytesMut::new();
-    put_bytes(&mut message, 1, key.as_bytes());
+    put_bytes_field(&mut message, 1, key.as_bytes());
     message
 }
 
-fn first_of_range(range: &[u8]) -> Option<Current> {
-    let pair = Fields(range).find_map(|(field, value)| match (field, value) {
-        (2, Value::Bytes(pair)) => Some(pair),
+fn parse_first_kv(range: &[u8]) -> Option<VersionedValue> {
+    let pair = FieldIter(range).find_map(|(field, value)| match (field, value) {
+        (2, FieldValue::Bytes(pair)) => Some(pair),
         _ => None,
     })?;
-    let mut current = Current::default();
-    for (field, value) in Fields(pair) {
+    let mut current = VersionedValue::default();
+    for (field, value) in FieldIter(pair) {
         match (field, value) {
-            (3, Value::Number(revision)) => current.mod_revision = revision,
-            (5, Value::Bytes(value)) => current.value = Bytes::copy_from_slice(value),
+            (3, FieldValue::Varint(revision)) => current.mod_revision = revision,
+            (5, FieldValue::Bytes(value)) => current.value = Bytes::copy_from_slice(value),
             _ => {}
         }
     }
@@ -154,10 +154,10 @@ fn first_of_range(range: &[u8]) -> Option<Current> {
 }
 
 /// Returns the value of a varint field, or 0 if the field is absent.
-fn number(message: &[u8], wanted: u64) -> u64 {
-    Fields(message)
+fn read_varint_field(message: &[u8], field_number: u64) -> u64 {
+    FieldIter(message)
         .find_map(|(field, value)| match value {
-            Value::Number(number) if field == wanted => Some(number),
+            FieldValue::Varint(number) if field == field_number => Some(number),
             _ => None,
         })
         .unwrap_or(0)
@@ -171,27 +171,27 @@ fn put_varint(message: &mut BytesMut, mut number: u64) {
     message.put_u8(number as u8);
 }
 
-fn put_number(message: &mut BytesMut, field: u64, number: u64) {
+fn put_varint_field(message: &mut BytesMut, field: u64, number: u64) {
     put_varint(message, field << 3);
     put_varint(message, number);
 }
 
-fn put_bytes(message: &mut BytesMut, field: u64, bytes: &[u8]) {
+fn put_bytes_field(message: &mut BytesMut, field: u64, bytes: &[u8]) {
     put_varint(message, field << 3 | 2);
     put_varint(message, bytes.len() as u64);
     message.extend_from_slice(bytes);
 }
 
-enum Value<'a> {
-    Number(u64),
+enum FieldValue<'a> {
+    Varint(u64),
     Bytes(&'a [u8]),
 }
 
 /// Iterates over a protobuf message that contains only varint and length-delimited fields.
-struct Fields<'a>(&'a [u8]);
+struct FieldIter<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn varint(&mut self) -> Option<u64> {
+impl<'a> FieldIter<'a> {
+    fn read_varint(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let (&byte, rest) = self.0.split_first()?;
@@ -205,18 +205,18 @@ impl<'a> Fields<'a> {
     }
 }
 
-impl<'a> Iterator for Fields<'a> {
-    type Item = (u64, Value<'a>);
+impl<'a> Iterator for FieldIter<'a> {
+    type Item = (u64, FieldValue<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let tag = self.varint()?;
+        let tag = self.read_varint()?;
         let value = match tag & 7 {
-            0 => Value::Number(self.varint()?),
+            0 => FieldValue::Varint(self.read_varint()?),
             2 => {
-                let length = self.varint()? as usize;
+                let length = self.read_varint()? as usize;
                 let (bytes, rest) = self.0.split_at_checked(length)?;
                 self.0 = rest;
-                Value::Bytes(bytes)
+                FieldValue::Bytes(bytes)
             }
             _ => return None,
         };

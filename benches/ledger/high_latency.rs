@@ -11,15 +11,15 @@ use futures::future::join_all;
 use image_cloud_base::protocol::kv::{Batch, BatchOperation};
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
-use testkit::namespaces::{self, Machines, NODES, address, on};
-use testkit::users::fresh_id;
+use testkit::namespaces::{self, NODES, NamespaceCluster, address, command_on};
+use testkit::users::unique_request_id;
 use testkit::wait_for;
 
 use crate::load::VALUE_BYTES;
-use crate::support::{argument, machine, quantile, verdict};
+use crate::support::{arg_or, describe_machine, format_verdict, quantile};
 
 /// One-way link latency.
-const DELAY: Duration = Duration::from_millis(50);
+const LINK_DELAY: Duration = Duration::from_millis(50);
 const CLIENTS: usize = 64;
 
 /// Count and size of the values written while the follower is down.
@@ -27,144 +27,144 @@ const LARGE_VALUES: usize = 100;
 const LARGE_BYTES: usize = 1 << 20;
 
 /// Retains a long log so that the follower catches up from log entries instead of a snapshot.
-const LONG_LOG: &str = "[log]\nsnapshot_mib = 1000\n";
+const LONG_LOG_CONFIG: &str = "[log]\nsnapshot_mib = 1000\n";
 
 /// Results for one build in one round.
-struct Figures {
+struct RoundResult {
     /// Median write latency with one client, in round trips.
-    write: f64,
+    write_rtts: f64,
     /// Write throughput of 64 clients relative to one client.
-    gain: f64,
+    speedup: f64,
     /// Follower catch-up time relative to a plain TCP copy.
-    catch_up: f64,
+    catch_up_ratio: f64,
     elections: f64,
 }
 
 /// A report row: label, metric accessor, target text and target predicate.
-type Line = (&'static str, fn(&Figures) -> f64, &'static str, fn(f64) -> bool);
+type ReportRow = (&'static str, fn(&RoundResult) -> f64, &'static str, fn(f64) -> bool);
 
-const LINES: [Line; 4] = [
-    ("a write of one client, in round trips", |of| of.write, "<= 1.3", |figure| figure <= 1.3),
-    ("writes/s of 64 clients over those of one", |of| of.gain, ">= 40", |figure| figure >= 40.0),
-    ("catching up on 100 MiB, over a plain TCP copy", |of| of.catch_up, "<= 3", |figure| figure <= 3.0),
-    ("elections meanwhile", |of| of.elections, "0", |figure| figure == 0.0),
+const REPORT_ROWS: [ReportRow; 4] = [
+    ("a write of one client, in round trips", |result| result.write_rtts, "<= 1.3", |value| value <= 1.3),
+    ("writes/s of 64 clients over those of one", |result| result.speedup, ">= 40", |value| value >= 40.0),
+    ("catching up on 100 MiB, over a plain TCP copy", |result| result.catch_up_ratio, "<= 3", |value| value <= 3.0),
+    ("elections meanwhile", |result| result.elections, "0", |value| value == 0.0),
 ];
 
 /// Runs the benchmark, or skips it if network namespaces are unavailable.
 pub fn run() {
-    for (option, work) in [("--receive", receive as fn(&str)), ("--send", send)] {
-        let address: String = argument(option, String::new());
+    for (option, handler) in [("--receive", receive as fn(&str)), ("--send", send)] {
+        let address: String = arg_or(option, String::new());
         if !address.is_empty() {
-            return work(&address);
+            return handler(&address);
         }
     }
-    if !namespaces::is_inside() {
-        match namespaces::again(std::env::args_os().skip(1)) {
-            Ok(mut again) => assert!(again.status().unwrap().success()),
-            Err(why) => println!("no late links, since this user may have no network namespaces: {why}"),
+    if !namespaces::is_in_namespace() {
+        match namespaces::reexec_in_namespace(std::env::args_os().skip(1)) {
+            Ok(mut command) => assert!(command.status().unwrap().success()),
+            Err(error) => println!("no late links, since this user may have no network namespaces: {error}"),
         }
         return;
     }
-    let rounds = argument("--rounds", 3);
-    let time = Duration::from_secs_f64(argument("--seconds", 3.0));
-    let mut programs: Vec<PathBuf> = vec![argument("--program", env!("CARGO_BIN_EXE_cloud-node").into())];
-    let against: String = argument("--against", "nothing".to_owned());
+    let rounds = arg_or("--rounds", 3);
+    let duration = Duration::from_secs_f64(arg_or("--seconds", 3.0));
+    let mut binaries: Vec<PathBuf> = vec![arg_or("--program", env!("CARGO_BIN_EXE_cloud-node").into())];
+    let against: String = arg_or("--against", "nothing".to_owned());
     if !["nothing", "peers", "etcd"].contains(&against.as_str()) {
-        programs.push(against.into());
+        binaries.push(against.into());
     }
-    println!("{}; 3 nodes, {} ms each way, medians of {rounds} rounds", machine(), DELAY.as_millis());
-    let mut figures: Vec<Vec<Figures>> = programs.iter().map(|_| Vec::new()).collect();
+    println!("{}; 3 nodes, {} ms each way, medians of {rounds} rounds", describe_machine(), LINK_DELAY.as_millis());
+    let mut results: Vec<Vec<RoundResult>> = binaries.iter().map(|_| Vec::new()).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for _ in 0..rounds {
-        for (program, figures) in programs.iter().zip(&mut figures) {
-            figures.push(runtime.block_on(round(program, time)));
+        for (binary, results) in binaries.iter().zip(&mut results) {
+            results.push(runtime.block_on(run_round(binary, duration)));
         }
     }
-    for (program, figures) in programs.iter().zip(&figures) {
-        println!("{}", program.display());
-        for (words, figure, target, is_met) in LINES {
-            let rounds: Vec<f64> = figures.iter().map(figure).collect();
-            let [least, median, greatest] = [0.0, 0.5, 1.0].map(|share| quantile(&rounds, share));
-            println!("  {words:<46} {median:>7.2} [{least:.2}-{greatest:.2}]  {}", verdict(target, || is_met(median)));
+    for (binary, results) in binaries.iter().zip(&results) {
+        println!("{}", binary.display());
+        for (label, metric, target, is_met) in REPORT_ROWS {
+            let rounds: Vec<f64> = results.iter().map(metric).collect();
+            let [min, median, max] = [0.0, 0.5, 1.0].map(|fraction| quantile(&rounds, fraction));
+            println!("  {label:<46} {median:>7.2} [{min:.2}-{max:.2}]  {}", format_verdict(target, || is_met(median)));
         }
     }
 }
 
-async fn round(program: &Path, time: Duration) -> Figures {
-    let mut machines = Machines::start(DELAY, program, LONG_LOG);
-    let before = machines.settled().await;
+async fn run_round(binary: &Path, duration: Duration) -> RoundResult {
+    let mut cluster = NamespaceCluster::start(LINK_DELAY, binary, LONG_LOG_CONFIG);
+    let before = cluster.wait_until_stable().await;
     // The client connects only to the leader, over a link with no added latency.
-    let users = machines.users(&[before.node.0]);
-    let one = writes(&users, 1, time).await;
-    let many = writes(&users, CLIENTS, time).await;
+    let db = cluster.library_client(&[before.node.0]);
+    let single = measure_writes(&db, 1, duration).await;
+    let concurrent = measure_writes(&db, CLIENTS, duration).await;
 
     let follower = before.node.0 % 3 + 1;
-    machines.kill(follower);
+    cluster.kill(follower);
     for group in 0..LARGE_VALUES / 4 {
-        join_all((0..4).map(|number| put(&users, format!("large{group}-{number}"), LARGE_BYTES))).await;
+        join_all((0..4).map(|number| put(&db, format!("large{group}-{number}"), LARGE_BYTES))).await;
     }
-    let copy = plain_copy(before.node.0, follower);
-    let begun = now();
-    machines.spawn(follower);
-    let everybody = machines.users(&NODES);
+    let copy_secs = time_tcp_copy(before.node.0, follower);
+    let start = now();
+    cluster.spawn(follower);
+    let all_nodes = cluster.library_client(&NODES);
     // Hashing the full state is slow, so wait for equal applied indexes before comparing hashes.
     wait_for("the follower has applied everything", async || {
         let applied: Option<Vec<u64>> =
-            everybody.status().await.iter().map(|report| Some(report.result.as_ref().ok()?.applied)).collect();
+            all_nodes.status().await.iter().map(|report| Some(report.result.as_ref().ok()?.applied)).collect();
         applied?.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
     })
     .await;
-    machines.replicas_are_equal().await;
-    let caught_up = now().since(begun).as_secs_f64();
-    let elections = machines.settled().await.term.0 - before.term.0;
+    cluster.wait_for_equal_replicas().await;
+    let catch_up_secs = now().since(start).as_secs_f64();
+    let elections = cluster.wait_until_stable().await.term.0 - before.term.0;
     eprintln!(
-        "one client: {:.1} ms and {:.0}/s; {CLIENTS} clients: {:.0}/s; caught up in {caught_up:.2} s, plain copy {copy:.2} s",
-        quantile(&one, 0.5) * 1000.0,
-        per_second(1, &one),
-        per_second(CLIENTS, &many),
+        "one client: {:.1} ms and {:.0}/s; {CLIENTS} clients: {:.0}/s; caught up in {catch_up_secs:.2} s, plain copy {copy_secs:.2} s",
+        quantile(&single, 0.5) * 1000.0,
+        throughput(1, &single),
+        throughput(CLIENTS, &concurrent),
     );
-    Figures {
-        write: quantile(&one, 0.5) / (2.0 * DELAY.as_secs_f64()),
-        gain: per_second(CLIENTS, &many) / per_second(1, &one),
-        catch_up: caught_up / copy,
+    RoundResult {
+        write_rtts: quantile(&single, 0.5) / (2.0 * LINK_DELAY.as_secs_f64()),
+        speedup: throughput(CLIENTS, &concurrent) / throughput(1, &single),
+        catch_up_ratio: catch_up_secs / copy_secs,
         elections: elections as f64,
     }
 }
 
 /// Runs `clients` closed-loop writers for the given duration and returns each write's latency in seconds.
-async fn writes(users: &Cluster, clients: usize, time: Duration) -> Vec<f64> {
-    let end = now() + time;
+async fn measure_writes(db: &Cluster, clients: usize, duration: Duration) -> Vec<f64> {
+    let deadline = now() + duration;
     let client = async |client: usize| {
-        let mut took = Vec::new();
-        while now() < end {
-            let begun = now();
-            put(users, format!("small{client}"), VALUE_BYTES).await;
-            took.push(now().since(begun).as_secs_f64());
+        let mut latencies = Vec::new();
+        while now() < deadline {
+            let start = now();
+            put(db, format!("small{client}"), VALUE_BYTES).await;
+            latencies.push(now().since(start).as_secs_f64());
         }
-        took
+        latencies
     };
     join_all((0..clients).map(client)).await.concat()
 }
 
 /// Computes the writes per second of `clients` closed-loop clients from their latencies in seconds.
-fn per_second(clients: usize, took: &[f64]) -> f64 {
-    clients as f64 * took.len() as f64 / took.iter().sum::<f64>()
+fn throughput(clients: usize, latencies: &[f64]) -> f64 {
+    clients as f64 * latencies.len() as f64 / latencies.iter().sum::<f64>()
 }
 
-async fn put(users: &Cluster, key: String, bytes: usize) {
+async fn put(db: &Cluster, key: String, bytes: usize) {
     let value = Some("v".repeat(bytes));
     let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
-    users.write(fresh_id(), &Batch { operations: vec![put] }).await.unwrap();
+    db.write(unique_request_id(), &Batch { operations: vec![put] }).await.unwrap();
 }
 
 /// Returns the seconds needed to copy the large values between two machines over plain TCP.
-fn plain_copy(from: u16, to: u16) -> f64 {
-    let own = std::env::current_exe().unwrap();
+fn time_tcp_copy(from: u16, to: u16) -> f64 {
+    let executable = std::env::current_exe().unwrap();
     let address = format!("{}:9000", address(to));
-    let mut receiver = on(to, &own).args(["late", "--receive", &address]).spawn().unwrap();
-    let sent = on(from, &own).args(["late", "--send", &address]).output().unwrap();
-    assert!(receiver.wait().unwrap().success() && sent.status.success());
-    String::from_utf8(sent.stdout).unwrap().trim().parse().unwrap()
+    let mut receiver = command_on(to, &executable).args(["late", "--receive", &address]).spawn().unwrap();
+    let output = command_on(from, &executable).args(["late", "--send", &address]).output().unwrap();
+    assert!(receiver.wait().unwrap().success() && output.status.success());
+    String::from_utf8(output.stdout).unwrap().trim().parse().unwrap()
 }
 
 fn receive(address: &str) {
@@ -175,11 +175,11 @@ fn receive(address: &str) {
 
 /// Sends the large values and prints the seconds until the receiver has read them all.
 fn send(address: &str) {
-    let (begun, mut stream) = loop {
-        let begun = now();
+    let (start, mut stream) = loop {
+        let start = now();
         // The receiver may not be listening yet.
         match TcpStream::connect(address) {
-            Ok(stream) => break (begun, stream),
+            Ok(stream) => break (start, stream),
             Err(_) => std::thread::sleep(Duration::from_millis(10)),
         }
     };
@@ -189,5 +189,5 @@ fn send(address: &str) {
     }
     stream.shutdown(Shutdown::Write).unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);
-    println!("{}", now().since(begun).as_secs_f64());
+    println!("{}", now().since(start).as_secs_f64());
 }

@@ -8,58 +8,64 @@ use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{Batch, BatchOperation};
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::{ClientSettings, Cluster};
 use rustix::process::Signal;
 use testkit::TestCluster;
 use tokio::task::LocalSet;
 
 use crate::load::VALUE_BYTES;
-use crate::support::{argument, machine, quantile, verdict};
+use crate::support::{arg_or, describe_machine, format_verdict, quantile};
 
 const NODES: u16 = 3;
 /// Interval between the probe's writes.
-const STEP: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of closed-loop writers.
 const WRITERS: usize = 16;
 /// How long the clients write before and after the leader change.
-const AROUND: Duration = Duration::from_millis(300);
+const OBSERVATION_WINDOW: Duration = Duration::from_millis(300);
 
 /// The cause of a leader change.
 #[derive(Clone, Copy)]
-pub enum Change {
-    HandOver,
+pub enum LeaderChange {
+    Transfer,
     Kill,
 }
 
 /// Client-side statistics for one trial.
 #[derive(Default)]
-pub struct Seen {
-    acknowledged: RefCell<Vec<Moment>>,
-    longest_ms: Cell<f64>,
+pub struct TrialStats {
+    acknowledged: RefCell<Vec<MonotonicTime>>,
+    max_latency_ms: Cell<f64>,
     failed: Cell<usize>,
-    number: Cell<u128>,
-    ends: Cell<bool>,
+    sequence: Cell<u128>,
+    should_stop: Cell<bool>,
 }
 
 /// For each kind of leader change, prints the longest gap between acknowledged writes and the maximum latency of
 /// closed-loop writers.
 pub fn run() {
-    let trials = argument("--trials", 20);
-    println!("{}; {NODES} nodes, values of {VALUE_BYTES} bytes, {trials} changes each", machine());
+    let trials = arg_or("--trials", 20);
+    println!("{}; {NODES} nodes, values of {VALUE_BYTES} bytes, {trials} changes each", describe_machine());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let mut cluster = TestCluster::start(NODES, "").await;
-        for (change, name, target_ms) in [(Change::HandOver, "hand-over", 10.0), (Change::Kill, "kill -9", 60.0)] {
-            let (mut gaps, mut calls, mut failed) = (Vec::new(), Vec::new(), 0);
+        for (change, name, target_ms) in
+            [(LeaderChange::Transfer, "hand-over", 10.0), (LeaderChange::Kill, "kill -9", 60.0)]
+        {
+            let (mut gaps, mut max_latencies, mut failed) = (Vec::new(), Vec::new(), 0);
             for writers in [1, WRITERS] {
                 for _ in 0..trials {
-                    let seen = observed(&mut cluster, change, writers).await;
-                    failed += seen.failed.get();
-                    if writers == 1 { gaps.push(gap_ms(&seen)) } else { calls.push(seen.longest_ms.get()) }
+                    let stats = run_trial(&mut cluster, change, writers).await;
+                    failed += stats.failed.get();
+                    if writers == 1 {
+                        gaps.push(max_gap_ms(&stats))
+                    } else {
+                        max_latencies.push(stats.max_latency_ms.get())
+                    }
                 }
             }
-            let of = |samples: &[f64]| {
+            let summarize = |samples: &[f64]| {
                 format!(
                     "median {:.1}, p90 {:.1}, worst {:.1} ms",
                     quantile(samples, 0.5),
@@ -69,83 +75,87 @@ pub fn run() {
             };
             println!(
                 "{name}, one write each {} ms: longest time without an acknowledged one {}",
-                STEP.as_millis(),
-                of(&gaps)
+                PROBE_INTERVAL.as_millis(),
+                summarize(&gaps)
             );
-            println!("  {}", verdict(&format!("median <= {target_ms} ms"), || quantile(&gaps, 0.5) <= target_ms));
-            println!("{name}, {WRITERS} writers without pause: longest call {}", of(&calls));
-            if matches!(change, Change::HandOver) {
-                println!("  {}", verdict("median <= 25 ms", || quantile(&calls, 0.5) <= 25.0));
+            println!(
+                "  {}",
+                format_verdict(&format!("median <= {target_ms} ms"), || quantile(&gaps, 0.5) <= target_ms)
+            );
+            println!("{name}, {WRITERS} writers without pause: longest call {}", summarize(&max_latencies));
+            if matches!(change, LeaderChange::Transfer) {
+                println!("  {}", format_verdict("median <= 25 ms", || quantile(&max_latencies, 0.5) <= 25.0));
             }
-            println!("  {failed} calls failed, {}", verdict("0", || failed == 0));
+            println!("  {failed} calls failed, {}", format_verdict("0", || failed == 0));
         }
     });
 }
 
 /// Triggers one leader change while clients are writing.
-pub async fn observed(cluster: &mut TestCluster, change: Change, writers: usize) -> Rc<Seen> {
-    let before = cluster.settled().await;
+pub async fn run_trial(cluster: &mut TestCluster, change: LeaderChange, writers: usize) -> Rc<TrialStats> {
+    let before = cluster.wait_until_stable().await;
     let leader = before.node.0;
     let addresses = (1..=NODES).map(|node| cluster.url(node).parse().unwrap()).collect();
     let client = Cluster::new(ClientSettings::new(addresses, before.term.0)).unwrap();
-    let seen = Rc::new(Seen { number: Cell::new(u128::from(before.term.0) << 64), ..Seen::default() });
-    let tasks: Vec<_> =
-        (0..writers).map(|_| tokio::task::spawn_local(write(client.clone(), seen.clone(), writers == 1))).collect();
-    tokio::time::sleep(AROUND).await;
+    let stats = Rc::new(TrialStats { sequence: Cell::new(u128::from(before.term.0) << 64), ..TrialStats::default() });
+    let tasks: Vec<_> = (0..writers)
+        .map(|_| tokio::task::spawn_local(run_writer(client.clone(), stats.clone(), writers == 1)))
+        .collect();
+    tokio::time::sleep(OBSERVATION_WINDOW).await;
     match change {
-        Change::HandOver => {
+        LeaderChange::Transfer => {
             cluster.signal(leader, Signal::TERM);
-            cluster.ended(leader).await;
+            cluster.wait_for_exit(leader).await;
         }
-        Change::Kill => cluster.kill(leader),
+        LeaderChange::Kill => cluster.kill(leader),
     }
-    tokio::time::sleep(AROUND).await;
-    seen.ends.set(true);
+    tokio::time::sleep(OBSERVATION_WINDOW).await;
+    stats.should_stop.set(true);
     for task in tasks {
         task.await.unwrap();
     }
     cluster.spawn(leader);
-    cluster.settled_after(before.term.0).await;
-    seen
+    cluster.wait_until_stable_after(before.term.0).await;
+    stats
 }
 
-/// Writes until told to stop. The probe is open-loop and starts a write every [`STEP`]. Other writers are closed-loop.
-async fn write(client: Cluster, seen: Rc<Seen>, is_probe: bool) {
+/// Writes until told to stop. The probe is open-loop and starts a write every [`PROBE_INTERVAL`]. Other writers are closed-loop.
+async fn run_writer(client: Cluster, stats: Rc<TrialStats>, is_probe: bool) {
     let mut next = now();
-    let mut under_way = Vec::new();
-    while !seen.ends.get() {
+    let mut in_flight = Vec::new();
+    while !stats.should_stop.get() {
         if is_probe {
-            under_way.push(tokio::task::spawn_local(call(client.clone(), seen.clone())));
-            next = next + STEP;
+            in_flight.push(tokio::task::spawn_local(timed_write(client.clone(), stats.clone())));
+            next = next + PROBE_INTERVAL;
             tokio::time::sleep(next.since(now())).await;
         } else {
-            call(client.clone(), seen.clone()).await;
+            timed_write(client.clone(), stats.clone()).await;
         }
     }
-    for call in under_way {
-        call.await.unwrap();
+    for task in in_flight {
+        task.await.unwrap();
     }
 }
 
-async fn call(client: Cluster, seen: Rc<Seen>) {
-    let number = seen.number.get() + 1;
-    seen.number.set(number);
-    let (key, value) = (format!("k{}", number % 1000), Some("v".repeat(VALUE_BYTES)));
+async fn timed_write(client: Cluster, stats: Rc<TrialStats>) {
+    let sequence = stats.sequence.get() + 1;
+    stats.sequence.set(sequence);
+    let (key, value) = (format!("k{}", sequence % 1000), Some("v".repeat(VALUE_BYTES)));
     let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
-    let begun = now();
-    match client.write(RequestId(number.to_be_bytes()), &Batch { operations: vec![put] }).await {
-        Ok(_) => seen.acknowledged.borrow_mut().push(now()),
+    let start = now();
+    match client.write(RequestId(sequence.to_be_bytes()), &Batch { operations: vec![put] }).await {
+        Ok(_) => stats.acknowledged.borrow_mut().push(now()),
         Err(error) => {
             eprintln!("a call failed: {error}");
-            seen.failed.set(seen.failed.get() + 1);
+            stats.failed.set(stats.failed.get() + 1);
         }
     }
-    seen.longest_ms.set(seen.longest_ms.get().max(now().since(begun).as_secs_f64() * 1000.0));
+    stats.max_latency_ms.set(stats.max_latency_ms.get().max(now().since(start).as_secs_f64() * 1000.0));
 }
 
 /// Returns the longest gap between consecutive acknowledgments, in milliseconds.
-pub fn gap_ms(seen: &Seen) -> f64 {
-    let acknowledged = seen.acknowledged.borrow();
+pub fn max_gap_ms(stats: &TrialStats) -> f64 {
+    let acknowledged = stats.acknowledged.borrow();
     let gaps = acknowledged.windows(2).map(|pair| pair[1].since(pair[0]).as_secs_f64() * 1000.0);
     gaps.fold(0.0, f64::max)
 }

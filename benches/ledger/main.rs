@@ -35,11 +35,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use load::{Figures, Load, Operation, VALUE_BYTES};
+use load::{LoadGenerator, Measurement, Operation, VALUE_BYTES};
 use servers::{Servers, System};
-use session::CLIENTS_A_CONNECTION;
-use support::{argument, helped, machine};
-use table::Table;
+use session::CLIENTS_PER_CONNECTION;
+use support::{arg_or, describe_machine, print_help_if_requested};
+use table::ResultTable;
 
 const HELP: &str = "\
 The ledger beside etcd and NATS JetStream: durable writes, counters, reads, views of one image, the same with a dead node, processor time,
@@ -63,7 +63,7 @@ etcd 3.5 and nats-server 2.12 or newer must be in PATH; Debian has them as `etcd
 /// Scenarios as (name, operation, clients). In `alone…` scenarios, each client has its own connection. A follower is
 /// killed before the first `dead…` scenario. The matching all-nodes scenarios run immediately before those, because a
 /// cluster slows down as it fills.
-const ROWS: [(&str, Operation, usize); 17] = [
+const SCENARIOS: [(&str, Operation, usize); 17] = [
     ("put-1", Operation::Put(VALUE_BYTES), 1),
     ("put-16", Operation::Put(VALUE_BYTES), 16),
     ("put-256", Operation::Put(VALUE_BYTES), 256),
@@ -72,7 +72,7 @@ const ROWS: [(&str, Operation, usize); 17] = [
     ("hot-16", Operation::Decrement, 16),
     ("hot-64", Operation::Decrement, 64),
     ("read-256", Operation::Read, 256),
-    ("old-64", Operation::OldRead, 64),
+    ("old-64", Operation::StaleRead, 64),
     ("mixed-64", Operation::Mixed, 64),
     ("view-64", Operation::View, 64),
     ("alone-put-64", Operation::Put(VALUE_BYTES), 64),
@@ -84,66 +84,77 @@ const ROWS: [(&str, Operation, usize); 17] = [
 ];
 
 /// Time allowed per scenario beyond its measurement time, for preloading the keys and warming up.
-const ROW_LIMIT: Duration = Duration::from_secs(60);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long each scenario runs before measurement starts.
-const WARM_UP: Duration = Duration::from_millis(700);
+const WARM_UP_DURATION: Duration = Duration::from_millis(700);
 
 fn main() {
-    if helped(HELP) {
+    if print_help_if_requested(HELP) {
         return;
     }
-    if std::env::args().any(|word| word == "restart") {
+    if std::env::args().any(|arg| arg == "restart") {
         return restart::run();
     }
-    if std::env::args().any(|word| word == "late") {
+    if std::env::args().any(|arg| arg == "late") {
         return high_latency::run();
     }
-    if std::env::args().any(|word| word == "leaders") {
+    if std::env::args().any(|arg| arg == "leaders") {
         return leader_change::run();
     }
-    let program: PathBuf = argument("--program", env!("CARGO_BIN_EXE_cloud-node").into());
-    if std::env::args().any(|word| word == "growth") {
-        return growth::run(&System::Ours { name: "ours", program });
+    let binary: PathBuf = arg_or("--program", env!("CARGO_BIN_EXE_cloud-node").into());
+    if std::env::args().any(|arg| arg == "growth") {
+        return growth::run(&System::Ours { name: "ours", binary });
     }
-    let seconds = Duration::from_secs_f64(argument("--seconds", 3.0));
-    let rows: String = argument("--rows", ROWS.map(|row| row.0).join(","));
-    let rows: Vec<_> = ROWS.into_iter().filter(|row| rows.split(',').any(|name| name == row.0)).collect();
-    let systems = systems(program);
+    let duration = Duration::from_secs_f64(arg_or("--seconds", 3.0));
+    let scenarios: String = arg_or("--rows", SCENARIOS.map(|scenario| scenario.0).join(","));
+    let scenarios: Vec<_> =
+        SCENARIOS.into_iter().filter(|scenario| scenarios.split(',').any(|name| name == scenario.0)).collect();
+    let systems = select_systems(binary);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    println!("{}; 3 nodes each, values of {} bytes, {} s a row", machine(), VALUE_BYTES, seconds.as_secs_f64());
+    println!(
+        "{}; 3 nodes each, values of {} bytes, {} s a row",
+        describe_machine(),
+        VALUE_BYTES,
+        duration.as_secs_f64()
+    );
     for system in &systems {
         println!("{}: {}", system.name(), system.describe());
     }
 
-    let mut table = Table::new(&systems);
-    for round in 0..argument("--rounds", 3) {
-        for turn in 0..systems.len() {
-            let number = (round + turn) % systems.len();
+    let mut table = ResultTable::new(&systems);
+    for round in 0..arg_or("--rounds", 3) {
+        for offset in 0..systems.len() {
+            let system_index = (round + offset) % systems.len();
             runtime.block_on(async {
-                let mut servers = Servers::start(&systems[number]).await;
-                let mut all_run = true;
-                for &(name, operation, clients) in &rows {
+                let mut servers = Servers::start(&systems[system_index]).await;
+                let mut all_running = true;
+                for &(name, operation, clients) in &scenarios {
                     if operation == Operation::Read && matches!(servers, Servers::JetStream(_)) {
                         // JetStream does not support linearizable reads.
                         continue;
                     }
-                    servers.follow().await;
-                    if name.starts_with("dead") && std::mem::take(&mut all_run) {
+                    servers.refresh_leader().await;
+                    if name.starts_with("dead") && std::mem::take(&mut all_running) {
                         servers.kill_follower();
                     }
-                    let what = format!("round {}, {}, {name}", round + 1, systems[number].name());
+                    let label = format!("round {}, {}, {name}", round + 1, systems[system_index].name());
                     let load = async {
-                        let on_one = if name.starts_with("alone") { 1 } else { CLIENTS_A_CONNECTION };
-                        row(&servers, Load::connect(&servers, operation, clients, on_one).await, seconds).await
+                        let clients_per_connection = if name.starts_with("alone") { 1 } else { CLIENTS_PER_CONNECTION };
+                        run_scenario(
+                            &servers,
+                            LoadGenerator::connect(&servers, operation, clients, clients_per_connection).await,
+                            duration,
+                        )
+                        .await
                     };
-                    match timeout(ROW_LIMIT + seconds, load).await {
-                        Ok(figures) => {
-                            eprintln!("{what}: {figures}");
-                            table.add(round, number, name, figures);
+                    match timeout(SCENARIO_TIMEOUT + duration, load).await {
+                        Ok(measurement) => {
+                            eprintln!("{label}: {measurement}");
+                            table.add(round, system_index, name, measurement);
                         }
                         Err(_) => {
-                            println!("{what}: hangs, and is left out with what would follow it in this round");
+                            println!("{label}: hangs, and is left out with what would follow it in this round");
                             break;
                         }
                     }
@@ -152,37 +163,38 @@ fn main() {
         }
     }
     println!("{table}");
-    table.print_dead();
-    table.print_view(load::bare_view_cpu());
+    table.print_degraded_throughput();
+    table.print_view_overhead(load::view_crypto_cpu());
 }
 
-fn systems(program: PathBuf) -> Vec<System> {
-    let ours = System::Ours { name: "ours", program };
-    let against: String = argument("--against", "peers".to_owned());
-    let peers = match against.as_str() {
+fn select_systems(binary: PathBuf) -> Vec<System> {
+    let ours = System::Ours { name: "ours", binary };
+    let against: String = arg_or("--against", "peers".to_owned());
+    let competitors = match against.as_str() {
         "nothing" => vec![],
         "etcd" => vec![System::Etcd],
         "jetstream" => vec![System::JetStream],
         "peers" => vec![System::Etcd, System::JetStream],
-        path => return vec![ours, System::Ours { name: servers::OTHER_BUILD, program: path.into() }],
+        path => return vec![ours, System::Ours { name: servers::OTHER_BUILD, binary: path.into() }],
     };
-    let (here, absent): (Vec<_>, Vec<_>) = peers.into_iter().partition(|peer| peer.version().is_some());
-    for peer in absent {
-        println!("{} is not in PATH, and is left out (see --help)", peer.name());
+    let (installed, missing): (Vec<_>, Vec<_>) =
+        competitors.into_iter().partition(|competitor| competitor.version().is_some());
+    for competitor in missing {
+        println!("{} is not in PATH, and is left out (see --help)", competitor.name());
     }
-    [ours].into_iter().chain(here).collect()
+    [ours].into_iter().chain(installed).collect()
 }
 
 /// Measures one scenario on one system, after a warm-up.
-async fn row(servers: &Servers, mut load: Load, time: Duration) -> Figures {
-    load.run(WARM_UP).await;
-    let (cpu, own) = (servers.cpu_seconds(), servers::own_cpu_seconds());
-    let mut figures = load.run(time).await;
-    figures.server_cpu = servers.cpu_seconds() - cpu;
-    figures.client_cpu = servers::own_cpu_seconds() - own;
-    figures.memory_mib = servers.memory_mib();
+async fn run_scenario(servers: &Servers, mut load: LoadGenerator, duration: Duration) -> Measurement {
+    load.run(WARM_UP_DURATION).await;
+    let (server_cpu_before, client_cpu_before) = (servers.cpu_seconds(), servers::client_cpu_seconds());
+    let mut measurement = load.run(duration).await;
+    measurement.server_cpu = servers.cpu_seconds() - server_cpu_before;
+    measurement.client_cpu = servers::client_cpu_seconds() - client_cpu_before;
+    measurement.memory_mib = servers.memory_mib();
     if load.operation == Operation::Decrement {
         load.check_floor(servers).await;
     }
-    figures
+    measurement
 }

@@ -11,57 +11,57 @@ use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::ledger::{KvOperation, Stamp, Write};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time;
 use image_cloud_node::admin::data_dir::DataDir;
-use image_cloud_node::raft::{Command, RaftNode, RaftSettings};
-use testkit::single_raft::{Nobody, nowhere};
+use image_cloud_node::raft::{Command, RaftConfig, RaftNode};
+use testkit::single_raft::{NullTransport, unused_addresses};
 use testkit::{TestCluster, wait_for};
 
 use crate::load::VALUE_BYTES;
-use crate::support::{machine, verdict};
+use crate::support::{describe_machine, format_verdict};
 
 const ENTRIES: u64 = 100_000;
 const ROUNDS: usize = 5;
-const LIMIT: Duration = Duration::from_secs(2);
+const TARGET_RESTART_TIME: Duration = Duration::from_secs(2);
 
 /// Prepares the data directory, restarts a node from it several times and prints the timings.
 pub fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let mut cluster = TestCluster::configure(1, "");
-        let (data, kept) = (cluster.directory().join("data/node-1"), cluster.directory().join("kept"));
-        prepare(&kept).await;
-        let size = |path: &str| fs::metadata(kept.join(path)).map_or(0, |file| file.len() >> 10);
-        let log: u64 =
-            fs::read_dir(kept.join("raft/log")).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
+        let (data, template) = (cluster.directory().join("data/node-1"), cluster.directory().join("kept"));
+        prepare_data_dir(&template).await;
+        let size_kib = |path: &str| fs::metadata(template.join(path)).map_or(0, |file| file.len() >> 10);
+        let log_bytes: u64 =
+            fs::read_dir(template.join("raft/log")).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
         println!(
             "{}; a snapshot of {} KiB and {} KiB of log with {ENTRIES} entries behind it",
-            machine(),
-            size("raft/snapshot/snapshot"),
-            log >> 10
+            describe_machine(),
+            size_kib("raft/snapshot/snapshot"),
+            log_bytes >> 10
         );
         let mut times = Vec::new();
         for _ in 0..ROUNDS {
-            copy(&kept, &data);
-            let begun = time::now();
+            copy_dir(&template, &data);
+            let start = time::now();
             cluster.spawn(1);
             let url = format!("{}{}/{}", cluster.url(1), route::KV, ENTRIES - 1);
-            let answer = wait_for("the first answer", async || {
+            let first_read = wait_for("the first answer", async || {
                 let response = reqwest::get(&url).await.ok()?;
                 if response.status().is_success() { response.bytes().await.ok() } else { None }
             });
-            assert_eq!(answer.await, value(1), "the last entry is applied");
-            let took = time::now().since(begun);
-            println!("answers after {} ms", took.as_millis());
-            times.push(took);
+            assert_eq!(first_read.await, value(1), "the last entry is applied");
+            let elapsed = time::now().since(start);
+            println!("answers after {} ms", elapsed.as_millis());
+            times.push(elapsed);
             cluster.kill(1);
             fs::remove_dir_all(&data).unwrap();
         }
         times.sort();
         let (median, worst) = (times[ROUNDS / 2], times[ROUNDS - 1]);
-        let verdict = verdict("<= 2000 ms", || worst <= LIMIT);
+        let verdict = format_verdict("<= 2000 ms", || worst <= TARGET_RESTART_TIME);
         println!("median {} ms, worst {} ms; {verdict}", median.as_millis(), worst.as_millis());
     });
 }
@@ -71,17 +71,17 @@ fn value(round: u8) -> Bytes {
 }
 
 /// Writes all keys, waits for the snapshot, and writes all keys again.
-async fn prepare(path: &Path) {
+async fn prepare_data_dir(path: &Path) {
     let data = DataDir::open(path, NodeId(1)).unwrap();
     for round in 0..2 {
-        let mut settings = RaftSettings::new(data.member(), data.raft());
+        let mut settings = RaftConfig::new(data.member(), data.raft());
         settings.native_elections = true;
         settings.snapshot_after = u64::MAX;
         settings.snapshot_after_bytes = u64::MAX;
         settings.keep_after_snapshot = 0;
-        let raft = RaftNode::open(settings, Arc::new(Nobody)).await.unwrap();
+        let raft = RaftNode::open(settings, Arc::new(NullTransport)).await.unwrap();
         if round == 0 {
-            raft.group().initialise([(data.member(), nowhere())].into()).await.unwrap();
+            raft.group().initialize([(data.member(), unused_addresses())].into()).await.unwrap();
         }
         wait_for("it leads", async || raft.views().borrow().leader.map(|_| ())).await;
         for first in (0..ENTRIES).step_by(500) {
@@ -99,20 +99,24 @@ async fn write(raft: &RaftNode, round: u8, key: u64) {
     let operations =
         vec![KvOperation::Put { key: Bytes::from(key.to_string()), value: value(round), expires_in_ms: None }];
     let id = RequestId((u128::from(round) << 64 | u128::from(key)).to_be_bytes());
-    let writes = [Write::kv(id, operations)].into();
+    let writes = [WriteCommand::kv(id, operations)].into();
     raft.group()
-        .propose(Command::Ledger { stamp: Stamp(time::unix_millis()), date: Date(time::unix_millis()), writes })
+        .propose(Command::Ledger {
+            stamp: LedgerTime(time::unix_millis()),
+            date: UnixMillis(time::unix_millis()),
+            writes,
+        })
         .await
         .unwrap();
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             fs::copy(entry.path(), target).unwrap();
         }

@@ -17,7 +17,7 @@ pub const OTHER_BUILD: &str = "other";
 
 /// A system under test.
 pub enum System {
-    Ours { name: &'static str, program: PathBuf },
+    Ours { name: &'static str, binary: PathBuf },
     Etcd,
     JetStream,
 }
@@ -33,8 +33,8 @@ impl System {
 
     pub fn describe(&self) -> String {
         match self {
-            System::Ours { program, .. } => {
-                format!("{}, HTTP/1.1; no TLS to the client, TLS 1.3 between the nodes", program.display())
+            System::Ours { binary, .. } => {
+                format!("{}, HTTP/1.1; no TLS to the client, TLS 1.3 between the nodes", binary.display())
             }
             System::Etcd => {
                 let version = self.version().unwrap_or_default();
@@ -49,12 +49,12 @@ impl System {
 
     /// Returns an external system's version string, or `None` if it is not installed.
     pub fn version(&self) -> Option<String> {
-        let program = match self {
+        let binary = match self {
             System::Ours { .. } => return None,
             System::Etcd => "etcd",
             System::JetStream => "nats-server",
         };
-        let output = Command::new(program).arg("--version").output().ok()?;
+        let output = Command::new(binary).arg("--version").output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
     }
 }
@@ -62,12 +62,12 @@ impl System {
 /// A running three-node cluster, stopped on drop.
 pub enum Servers {
     Ours { cluster: TestCluster, leader: u16 },
-    Etcd(Peer),
-    JetStream(Peer),
+    Etcd(ExternalCluster),
+    JetStream(ExternalCluster),
 }
 
 /// The three processes of an external system, in port order, and the index of the leader.
-pub struct Peer {
+pub struct ExternalCluster {
     processes: Vec<Child>,
     ports: [u16; 3],
     leader: usize,
@@ -77,11 +77,11 @@ pub struct Peer {
 impl Servers {
     pub async fn start(system: &System) -> Servers {
         match system {
-            System::Ours { program, .. } => {
+            System::Ours { binary, .. } => {
                 let mut cluster = TestCluster::configure(3, "");
-                cluster.program = program.clone();
+                cluster.binary = binary.clone();
                 (1..=3).for_each(|id| cluster.spawn(id));
-                let leader = cluster.settled().await.node.0;
+                let leader = cluster.wait_until_stable().await.node.0;
                 Servers::Ours { cluster, leader }
             }
             System::Etcd => Servers::Etcd(start_etcd().await),
@@ -90,17 +90,17 @@ impl Servers {
     }
 
     /// Returns the leader's client address.
-    pub fn leader(&self) -> String {
+    pub fn leader_address(&self) -> String {
         match self {
             Servers::Ours { cluster, leader } => cluster.url(*leader).trim_start_matches("http://").to_owned(),
-            Servers::Etcd(peer) | Servers::JetStream(peer) => address(peer.ports[peer.leader]),
+            Servers::Etcd(external) | Servers::JetStream(external) => address(external.ports[external.leader]),
         }
     }
 
     /// Rediscovers our cluster's leader, in case leadership was transferred.
-    pub async fn follow(&mut self) {
+    pub async fn refresh_leader(&mut self) {
         if let Servers::Ours { cluster, leader } = self {
-            *leader = cluster.settled().await.node.0;
+            *leader = cluster.wait_until_stable().await.node.0;
         }
     }
 
@@ -108,8 +108,8 @@ impl Servers {
     pub fn kill_follower(&mut self) {
         match self {
             Servers::Ours { cluster, leader } => cluster.kill(*leader % 3 + 1),
-            Servers::Etcd(peer) | Servers::JetStream(peer) => {
-                let mut follower = peer.processes.remove((peer.leader + 1) % 3);
+            Servers::Etcd(external) | Servers::JetStream(external) => {
+                let mut follower = external.processes.remove((external.leader + 1) % 3);
                 follower.kill().unwrap();
                 follower.wait().unwrap();
             }
@@ -119,7 +119,9 @@ impl Servers {
     fn pids(&self) -> Vec<u32> {
         match self {
             Servers::Ours { cluster, .. } => cluster.pids(),
-            Servers::Etcd(peer) | Servers::JetStream(peer) => peer.processes.iter().map(Child::id).collect(),
+            Servers::Etcd(external) | Servers::JetStream(external) => {
+                external.processes.iter().map(Child::id).collect()
+            }
         }
     }
 
@@ -134,7 +136,7 @@ impl Servers {
     }
 }
 
-impl Drop for Peer {
+impl Drop for ExternalCluster {
     fn drop(&mut self) {
         for process in &mut self.processes {
             let _ = process.kill();
@@ -153,12 +155,12 @@ fn address(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
-fn spawn(mut program: Command, log: &Path) -> Child {
+fn spawn(mut command: Command, log: &Path) -> Child {
     let log = File::create(log).unwrap();
-    program.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
+    command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
-async fn start_etcd() -> Peer {
+async fn start_etcd() -> ExternalCluster {
     let directory = tempfile::tempdir().unwrap();
     let ports = free_ports::<6>();
     let url = |port: u16| format!("http://127.0.0.1:{port}");
@@ -175,23 +177,27 @@ async fn start_etcd() -> Peer {
         spawn(etcd, &directory.path().join(format!("n{node}.log")))
     });
     let [first, second, third, ..] = ports;
-    let mut peer =
-        Peer { processes: processes.collect(), ports: [first, second, third], leader: 0, _directory: directory };
-    peer.leader = wait_for("etcd has a leader", async || {
-        for (number, port) in peer.ports.iter().enumerate() {
+    let mut external = ExternalCluster {
+        processes: processes.collect(),
+        ports: [first, second, third],
+        leader: 0,
+        _directory: directory,
+    };
+    external.leader = wait_for("etcd has a leader", async || {
+        for (index, port) in external.ports.iter().enumerate() {
             let (member, leader) = grpc::Channel::open(&address(*port)).await.ok()?.status().await.ok()?;
             if member == leader {
-                return Some(number);
+                return Some(index);
             }
         }
         None
     })
     .await;
-    peer
+    external
 }
 
 /// Starts three nodes that fsync each write before acknowledging it, with a key-value store and a counter stream.
-async fn start_jetstream() -> Peer {
+async fn start_jetstream() -> ExternalCluster {
     let directory = tempfile::tempdir().unwrap();
     let ports = free_ports::<6>();
     let routes: Vec<String> = ports[3..].iter().map(|port| format!("nats://{}", address(*port))).collect();
@@ -199,28 +205,32 @@ async fn start_jetstream() -> Peer {
         let file = directory.path().join(format!("n{node}.conf"));
         let (client, peer, store) =
             (address(ports[node]), address(ports[3 + node]), directory.path().join(format!("n{node}")));
-        let text = format!(
+        let config = format!(
             "server_name: n{node}\nlisten: \"{client}\"\njetstream {{ store_dir: {store:?}, sync_interval: always }}\n\
              cluster {{ name: bench, listen: \"{peer}\", routes: {routes:?} }}\n"
         );
-        std::fs::write(&file, text).unwrap();
+        std::fs::write(&file, config).unwrap();
         let mut server = Command::new("nats-server");
         server.arg("--config").arg(file);
         spawn(server, &directory.path().join(format!("n{node}.log")))
     });
     let [first, second, third, ..] = ports;
-    let mut peer =
-        Peer { processes: processes.collect(), ports: [first, second, third], leader: 0, _directory: directory };
-    peer.leader = wait_for("JetStream has a leader", async || {
+    let mut external = ExternalCluster {
+        processes: processes.collect(),
+        ports: [first, second, third],
+        leader: 0,
+        _directory: directory,
+    };
+    external.leader = wait_for("JetStream has a leader", async || {
         let channel = nats::Channel::open(&address(first)).await.ok()?;
         // A request sent too early never gets a response.
-        let leader = timeout(Duration::from_secs(2), channel.make_store()).await.ok()?.ok()?;
+        let leader = timeout(Duration::from_secs(2), channel.ensure_store()).await.ok()?.ok()?;
         leader.strip_prefix('n')?.parse().ok()
     })
     .await;
-    peer
+    external
 }
 
-pub fn own_cpu_seconds() -> f64 {
+pub fn client_cpu_seconds() -> f64 {
     cpu_seconds(std::process::id())
 }

@@ -4,58 +4,58 @@ use std::io;
 
 use bytes::Bytes;
 use image_cloud_base::protocol::sharing::route;
-use testkit::users::{Person, fresh_id};
+use testkit::users::{TestUser, unique_request_id};
 
-use crate::grpc::{self, Current};
+use crate::grpc::{self, VersionedValue};
 use crate::servers::Servers;
 use crate::{http1, nats};
 
 const COUNTER: &str = "counter";
 
 /// Default number of clients per connection. Both higher and lower values slow down etcd and JetStream.
-pub const CLIENTS_A_CONNECTION: usize = 16;
+pub const CLIENTS_PER_CONNECTION: usize = 16;
 
 pub enum Session {
     Ours(http1::Channel),
     /// A session that views an image. Its requests are signed and never batched.
-    Reader {
+    Viewer {
         connection: http1::Connection,
-        reader: Box<Person>,
+        user: Box<TestUser>,
         body: Vec<u8>,
     },
     /// A session with an external system, with this client's cached counter value.
-    Peer {
-        store: Store,
-        counter: Option<Current>,
+    External {
+        store: ExternalStore,
+        counter: Option<VersionedValue>,
     },
 }
 
 /// An external key-value store with per-key revisions.
 #[derive(Clone)]
-pub enum Store {
+pub enum ExternalStore {
     Etcd(grpc::Channel),
     JetStream(nats::Channel),
 }
 
-/// Connects `clients` sessions to the leader, with at most `on_one` per connection.
-pub async fn connect(servers: &Servers, clients: usize, on_one: usize) -> io::Result<Vec<Session>> {
-    let address = servers.leader();
-    let connections = clients.div_ceil(on_one);
+/// Connects `clients` sessions to the leader, with at most `clients_per_connection` per connection.
+pub async fn connect(servers: &Servers, clients: usize, clients_per_connection: usize) -> io::Result<Vec<Session>> {
+    let address = servers.leader_address();
+    let connections = clients.div_ceil(clients_per_connection);
     let mut sessions = Vec::new();
     for connection in 0..connections {
-        let sharing = (connection..clients).step_by(connections);
+        let assigned_clients = (connection..clients).step_by(connections);
         let store = match servers {
             Servers::Ours { .. } => {
                 // The timestamp keeps request IDs distinct from those of earlier scenarios.
                 let id = image_cloud_base::time::unix_millis() << 16 | connection as u64;
                 let channel = http1::Channel::open(&address, id).await?;
-                sessions.extend(sharing.map(|_| Session::Ours(channel.clone())));
+                sessions.extend(assigned_clients.map(|_| Session::Ours(channel.clone())));
                 continue;
             }
-            Servers::Etcd(_) => Store::Etcd(grpc::Channel::open(&address).await?),
-            Servers::JetStream(_) => Store::JetStream(nats::Channel::open(&address).await?),
+            Servers::Etcd(_) => ExternalStore::Etcd(grpc::Channel::open(&address).await?),
+            Servers::JetStream(_) => ExternalStore::JetStream(nats::Channel::open(&address).await?),
         };
-        sessions.extend(sharing.map(|_| Session::Peer { store: store.clone(), counter: None }));
+        sessions.extend(assigned_clients.map(|_| Session::External { store: store.clone(), counter: None }));
     }
     Ok(sessions)
 }
@@ -64,43 +64,43 @@ impl Session {
     pub async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<()> {
         match self {
             Session::Ours(channel) => channel.put(key, value).await,
-            Session::Peer { store: Store::Etcd(channel), .. } => channel.put(key, value).await,
-            Session::Peer { store: Store::JetStream(channel), .. } => channel.put(key, value).await,
-            Session::Reader { .. } => Err(only_views()),
+            Session::External { store: ExternalStore::Etcd(channel), .. } => channel.put(key, value).await,
+            Session::External { store: ExternalStore::JetStream(channel), .. } => channel.put(key, value).await,
+            Session::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
-    /// Reads a key and returns the length of its value. If `may_be_old` is set, a single node serves the read.
-    pub async fn read(&mut self, key: &str, may_be_old: bool) -> io::Result<usize> {
-        Ok(self.get(key, may_be_old).await?.len())
+    /// Reads a key and returns the length of its value. If `allow_stale` is set, a single node serves the read.
+    pub async fn read(&mut self, key: &str, allow_stale: bool) -> io::Result<usize> {
+        Ok(self.get(key, allow_stale).await?.len())
     }
 
-    async fn get(&mut self, key: &str, may_be_old: bool) -> io::Result<Bytes> {
+    async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<Bytes> {
         match self {
             Session::Ours(channel) => {
-                let found = channel.get(key, may_be_old).await?;
-                Ok(found.and_then(|item| item.value).unwrap_or_default().into())
+                let stored = channel.get(key, allow_stale).await?;
+                Ok(stored.and_then(|item| item.value).unwrap_or_default().into())
             }
-            Session::Peer { store, .. } => Ok(store.get(key, may_be_old).await?.value),
-            Session::Reader { .. } => Err(only_views()),
+            Session::External { store, .. } => Ok(store.get(key, allow_stale).await?.value),
+            Session::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
-    pub async fn set(&mut self, value: i64) -> io::Result<()> {
+    pub async fn set_counter(&mut self, value: i64) -> io::Result<()> {
         self.put(COUNTER, value.to_string().as_bytes()).await
     }
 
-    pub async fn value(&mut self) -> io::Result<i64> {
-        parse(&self.get(COUNTER, false).await?)
+    pub async fn read_counter(&mut self) -> io::Result<i64> {
+        parse_counter(&self.get(COUNTER, false).await?)
     }
 
     /// Increments a counter with no floor and returns the number of attempts.
     pub async fn add(&mut self) -> io::Result<u64> {
         match self {
             Session::Ours(channel) => channel.add(COUNTER, 1, None).await.map(|_| 1),
-            Session::Peer { store: Store::JetStream(channel), .. } => channel.add().await.map(|()| 1),
-            Session::Peer { store, counter } => Ok(store.change(counter, 1).await?.1),
-            Session::Reader { .. } => Err(only_views()),
+            Session::External { store: ExternalStore::JetStream(channel), .. } => channel.add().await.map(|()| 1),
+            Session::External { store, counter } => Ok(store.add_with_cas(counter, 1).await?.1),
+            Session::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
@@ -108,57 +108,59 @@ impl Session {
     pub async fn decrement(&mut self) -> io::Result<(bool, u64)> {
         match self {
             Session::Ours(channel) => Ok((channel.add(COUNTER, -1, Some(0)).await?, 1)),
-            Session::Peer { store, counter } => store.change(counter, -1).await,
-            Session::Reader { .. } => Err(only_views()),
+            Session::External { store, counter } => store.add_with_cas(counter, -1).await,
+            Session::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
     /// Views the image, or decrements the counter on systems without views. Returns the number of attempts.
     pub async fn view(&mut self) -> io::Result<u64> {
-        let Session::Reader { connection, reader, body } = self else {
-            let (done, tries) = self.decrement().await?;
-            assert!(done, "the counter was at its floor");
-            return Ok(tries);
+        let Session::Viewer { connection, user, body } = self else {
+            let (decremented, attempts) = self.decrement().await?;
+            assert!(decremented, "the counter was at its floor");
+            return Ok(attempts);
         };
-        let asked = reader.ask("POST", route::RIGHTS, body.clone(), fresh_id());
-        http1::expect(&connection.signed(&asked).await?).map(|()| 1)
+        let request = user.sign_request("POST", route::RIGHTS, body.clone(), unique_request_id());
+        http1::check_status(&connection.send_signed(&request).await?).map(|()| 1)
     }
 }
 
-impl Store {
-    async fn get(&mut self, key: &str, may_be_old: bool) -> io::Result<Current> {
+impl ExternalStore {
+    async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<VersionedValue> {
         match self {
-            Store::Etcd(channel) => channel.get(key, may_be_old).await,
+            ExternalStore::Etcd(channel) => channel.get(key, allow_stale).await,
             // JetStream only supports single-node reads, which may be stale.
-            Store::JetStream(channel) => channel.get(key).await,
+            ExternalStore::JetStream(channel) => channel.get(key).await,
         }
     }
 
     /// Adds to the counter with a compare-and-swap loop, unless the result would be negative. Returns whether it was
     /// updated, and the number of attempts.
-    async fn change(&mut self, counter: &mut Option<Current>, by: i64) -> io::Result<(bool, u64)> {
-        for tries in 1.. {
-            let (known, is_fresh) = match counter.take() {
-                Some(known) => (known, false),
+    async fn add_with_cas(&mut self, counter: &mut Option<VersionedValue>, delta: i64) -> io::Result<(bool, u64)> {
+        for attempts in 1.. {
+            let (cached, is_fresh) = match counter.take() {
+                Some(cached) => (cached, false),
                 None => (self.get(COUNTER, false).await?, true),
             };
-            let next = parse(&known.value)? + by;
+            let next = parse_counter(&cached.value)? + delta;
             if next < 0 {
                 // The cached value may be stale, so only a fresh read can confirm that the counter is zero.
                 if is_fresh {
-                    return Ok((false, tries));
+                    return Ok((false, attempts));
                 }
                 continue;
             }
             let next = Bytes::from(next.to_string());
             let swapped = match self {
-                Store::Etcd(channel) => channel.swap(COUNTER, known.mod_revision, &next).await?,
-                Store::JetStream(channel) => channel.swap(COUNTER, known.mod_revision, &next).await?.ok_or(None),
+                ExternalStore::Etcd(channel) => channel.compare_and_swap(COUNTER, cached.mod_revision, &next).await?,
+                ExternalStore::JetStream(channel) => {
+                    channel.compare_and_swap(COUNTER, cached.mod_revision, &next).await?.ok_or(None)
+                }
             };
             match swapped {
                 Ok(mod_revision) => {
-                    *counter = Some(Current { value: next, mod_revision });
-                    return Ok((true, tries));
+                    *counter = Some(VersionedValue { value: next, mod_revision });
+                    return Ok((true, attempts));
                 }
                 Err(current) => *counter = current,
             }
@@ -167,10 +169,10 @@ impl Store {
     }
 }
 
-fn only_views() -> io::Error {
+fn unsupported_for_viewer() -> io::Error {
     io::Error::other("a reader only opens its image")
 }
 
-fn parse(value: &[u8]) -> io::Result<i64> {
+fn parse_counter(value: &[u8]) -> io::Result<i64> {
     std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).ok_or_else(|| io::Error::other("no number"))
 }

@@ -22,19 +22,19 @@ use std::time::Duration;
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::Bytes;
 use futures::stream;
-use image_cloud_base::config::secrets::{Authority, Credentials, Validity};
+use image_cloud_base::config::secrets::{CertificateAuthority, Credentials, Validity};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::{LetterRequest, Presence};
+use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::keystore::KeyStore;
-use image_cloud_client::sharing::Person;
+use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedFile};
 use image_cloud_image::Limits;
-use image_cloud_node::http::{Certificate, server_config};
-use testkit::{TestCluster, picture, wait_for};
+use image_cloud_node::http::{ServerCertificate, server_config};
+use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::AsyncReadExt;
 
-use support::{argument, helped, machine, verdict};
+use support::{arg_or, describe_machine, format_verdict, print_help_if_requested};
 
 const HELP: &str = "\
 How fast pictures get from one person's machine to another's, beside curl over TLS.
@@ -45,18 +45,18 @@ cargo bench --bench peers [-- OPTIONS]
   --people N      who wait to be called (1000); 0 leaves that out";
 
 const DIRECT_TARGET: f64 = 0.6;
-const THROUGH_A_NODE_TARGET: f64 = 0.3;
+const RELAY_TARGET: f64 = 0.3;
 const MEMORY_TARGET_MIB: f64 = 32.0;
 
 /// An address with no listener.
-const NOWHERE: &str = "127.0.0.1:1";
+const UNREACHABLE_ADDRESS: &str = "127.0.0.1:1";
 
 fn main() {
-    if helped(HELP) {
+    if print_help_if_requested(HELP) {
         return;
     }
-    let (rounds, files, people) = (argument("--rounds", 5), argument("--files", 200), argument("--people", 1000));
-    println!("{}", machine());
+    let (rounds, files, users) = (arg_or("--rounds", 5), arg_or("--files", 200), arg_or("--people", 1000));
+    println!("{}", describe_machine());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         for (name, files, bytes) in [("one file of 100 MB", 1, 100_000_000), ("files of 2 MB", files, 2_000_000)] {
@@ -64,78 +64,89 @@ fn main() {
             compare(rounds, files, bytes).await;
         }
         println!("\nwhat the nodes pay");
-        idle_servers::transfers().await;
-        if people > 0 {
-            idle_servers::many(people).await;
+        idle_servers::bench_relayed_transfers().await;
+        if users > 0 {
+            idle_servers::bench_idle_users(users).await;
         }
     });
 }
 
 async fn compare(rounds: usize, files: usize, bytes: usize) {
-    let scene = Scene::begin(files, bytes).await;
-    let yardstick = bare(scene.path("alice")).await;
-    let mut alice = scene.serve();
-    let reader = scene.person("bob").await;
+    let fixture = TransferFixture::start(files, bytes).await;
+    let baseline_url = start_baseline_server(fixture.path("alice")).await;
+    let mut alice = fixture.serve();
+    let recipient = fixture.open_session("bob").await;
     let mut node = wait_for("alice is here, and waits at a node", async || {
-        reader.letters().await.ok()?.into_iter().find_map(|read| read.letter.presence?.node)
+        recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence?.node)
     })
     .await;
-    let (mut curl, mut direct, mut joined, mut memory) = (f64::MAX, f64::MAX, f64::MAX, 0.0);
+    let (mut curl, mut direct, mut relayed, mut memory) = (f64::MAX, f64::MAX, f64::MAX, 0.0);
     for _ in 0..rounds {
-        let to = scene.fresh("curl");
+        let destination = fixture.create_empty_dir("curl");
         let mut command = tokio::process::Command::new("curl");
-        command.args(["-sk", "--fail", &format!("{yardstick}/[1-{files}]"), "-o", &format!("{}/#1", to.display())]);
-        curl = run(&mut command, &mut 0.0).await.min(curl);
+        command.args([
+            "-sk",
+            "--fail",
+            &format!("{baseline_url}/[1-{files}]"),
+            "-o",
+            &format!("{}/#1", destination.display()),
+        ]);
+        curl = time_command(&mut command, &mut 0.0).await.min(curl);
 
-        let to = scene.fresh("direct");
-        let fetch = |to: &Path| scene.client(&format!("fetch all --user bob -o {}", to.display()));
-        direct = run(&mut fetch(&to), &mut memory).await.min(direct);
-        assert_eq!(fs::read_dir(&to).unwrap().count(), files);
-        scene.offer_again().await;
+        let destination = fixture.create_empty_dir("direct");
+        let fetch =
+            |destination: &Path| fixture.client_command(&format!("fetch all --user bob -o {}", destination.display()));
+        direct = time_command(&mut fetch(&destination), &mut memory).await.min(direct);
+        assert_eq!(fs::read_dir(&destination).unwrap().count(), files);
+        fixture.offer_all().await;
 
-        let owner = scene.person("alice").await;
-        let presence = Presence { addresses: vec![NOWHERE.parse().unwrap()], node: Some(node) };
-        owner.write(&LetterRequest::Appear(presence)).await.unwrap();
-        joined = run(&mut fetch(&scene.fresh("joined")), &mut memory).await.min(joined);
-        scene.offer_again().await;
+        let owner = fixture.open_session("alice").await;
+        let presence = Presence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(node) };
+        owner.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
+        relayed = time_command(&mut fetch(&fixture.create_empty_dir("joined")), &mut memory).await.min(relayed);
+        fixture.offer_all().await;
         // Restart Alice's server so that it announces her real addresses again.
         alice.kill().await.unwrap();
-        alice = scene.serve();
+        alice = fixture.serve();
         node = wait_for("alice is here again", async || {
-            let presence = reader.letters().await.ok()?.into_iter().find_map(|read| read.letter.presence)?;
-            presence.node.filter(|_| presence.addresses != [NOWHERE.parse().unwrap()])
+            let presence = recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence)?;
+            presence.node.filter(|_| presence.addresses != [UNREACHABLE_ADDRESS.parse().unwrap()])
         })
         .await;
     }
     let megabytes = (files * bytes) as f64 / 1e6;
-    let line = |what: &str, seconds: f64| println!("  {what:<16} {seconds:>7.3} s  {:>6.0} MB/s", megabytes / seconds);
-    line("curl", curl);
-    line("direct", direct);
-    line("through a node", joined);
-    let target = |what: &str, ratio: f64, least: f64| {
-        println!("  {what}: {ratio:.2}, {}", verdict(&format!("≥ {least}"), || ratio >= least));
+    let print_row =
+        |label: &str, seconds: f64| println!("  {label:<16} {seconds:>7.3} s  {:>6.0} MB/s", megabytes / seconds);
+    print_row("curl", curl);
+    print_row("direct", direct);
+    print_row("through a node", relayed);
+    let print_target = |label: &str, ratio: f64, min_ratio: f64| {
+        println!("  {label}: {ratio:.2}, {}", format_verdict(&format!("≥ {min_ratio}"), || ratio >= min_ratio));
     };
-    target("direct beside curl", curl / direct, DIRECT_TARGET);
-    target("through a node beside direct", direct / joined, THROUGH_A_NODE_TARGET);
-    let serving = peak_mib(alice.id().unwrap()).unwrap_or_default();
-    for (who, mebibytes) in [("fetch", memory), ("serve", serving)] {
-        println!("  {who}: {mebibytes:.1} MiB, {}", verdict("≤ 32 MiB", || mebibytes <= MEMORY_TARGET_MIB));
+    print_target("direct beside curl", curl / direct, DIRECT_TARGET);
+    print_target("through a node beside direct", direct / relayed, RELAY_TARGET);
+    let serve_memory = peak_mib(alice.id().unwrap()).unwrap_or_default();
+    for (subcommand, mebibytes) in [("fetch", memory), ("serve", serve_memory)] {
+        println!(
+            "  {subcommand}: {mebibytes:.1} MiB, {}",
+            format_verdict("≤ 32 MiB", || mebibytes <= MEMORY_TARGET_MIB)
+        );
     }
 }
 
 /// A cluster and the sealed files that Alice offers to Bob.
-struct Scene {
+struct TransferFixture {
     cluster: TestCluster,
     files: Vec<SealedFile>,
 }
 
-impl Scene {
-    async fn begin(files: usize, bytes: usize) -> Scene {
-        let mut scene = Scene { cluster: TestCluster::start(3, "").await, files: Vec::new() };
+impl TransferFixture {
+    async fn start(files: usize, bytes: usize) -> TransferFixture {
+        let mut fixture = TransferFixture { cluster: TestCluster::start(3, "").await, files: Vec::new() };
         for name in ["alice", "bob", "carol"] {
             assert!(
-                scene
-                    .client(&format!("register {name}"))
+                fixture
+                    .client_command(&format!("register {name}"))
                     .stdout(Stdio::null())
                     .stderr(Stdio::null())
                     .status()
@@ -144,34 +155,34 @@ impl Scene {
                     .success()
             );
         }
-        let originals = scene.fresh("originals");
-        let mut share = format!("share --to bob=1 --user alice -o {}/", scene.fresh("alice").display());
+        let originals = fixture.create_empty_dir("originals");
+        let mut share = format!("share --to bob=1 --user alice -o {}/", fixture.create_empty_dir("alice").display());
         for number in 1..=files {
             let original = originals.join(format!("{number}.png"));
-            fs::write(&original, picture(number as u8)).unwrap();
+            fs::write(&original, test_png(number as u8)).unwrap();
             share += &format!(" {}", original.display());
         }
         if files == 1 {
             share = share.replace("alice/ ", "alice/locked_1.png ");
         }
-        assert!(scene.client(&share).stderr(Stdio::null()).status().await.unwrap().success());
+        assert!(fixture.client_command(&share).stderr(Stdio::null()).status().await.unwrap().success());
         for number in 1..=files {
-            let path = scene.path("alice").join(format!("locked_{number}.png"));
-            let mut file = SealedFile::of(fs::read(&path).unwrap().into(), Limits::default()).unwrap();
+            let path = fixture.path("alice").join(format!("locked_{number}.png"));
+            let mut file = SealedFile::parse(fs::read(&path).unwrap().into(), Limits::default()).unwrap();
             // Transfers do not parse the file, so pad it to the target size with random bytes.
-            let mut long = file.bytes.to_vec();
-            long.resize_with(bytes, rand::random);
-            fs::write(&path, &long).unwrap();
-            file.bytes = long.into();
-            scene.files.push(file);
+            let mut padded = file.bytes.to_vec();
+            padded.resize_with(bytes, rand::random);
+            fs::write(&path, &padded).unwrap();
+            file.bytes = padded.into();
+            fixture.files.push(file);
         }
-        scene.offer_again().await;
-        scene
+        fixture.offer_all().await;
+        fixture
     }
 
-    async fn offer_again(&self) {
-        let alice = self.person("alice").await;
-        let bob = alice.user("bob").await.unwrap();
+    async fn offer_all(&self) {
+        let alice = self.open_session("alice").await;
+        let bob = alice.resolve_user("bob").await.unwrap();
         for file in &self.files {
             alice.offer(file, bob).await.unwrap();
         }
@@ -182,34 +193,34 @@ impl Scene {
     }
 
     /// Creates an empty directory, replacing any existing one.
-    fn fresh(&self, name: &str) -> PathBuf {
+    fn create_empty_dir(&self, name: &str) -> PathBuf {
         let path = self.path(name);
         let _ = fs::remove_dir_all(&path);
         fs::create_dir(&path).unwrap();
         path
     }
 
-    fn client(&self, arguments: &str) -> tokio::process::Command {
+    fn client_command(&self, arguments: &str) -> tokio::process::Command {
         self.cluster.client_command(&format!("{arguments} --keys {}", self.path("keys").display()))
     }
 
     /// Starts `client serve` for Alice.
     fn serve(&self) -> tokio::process::Child {
-        let mut serve = self.client("serve --user alice --page-port 0");
+        let mut serve = self.client_command("serve --user alice --page-port 0");
         serve.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap()
     }
 
-    async fn person(&self, name: &str) -> Person {
+    async fn open_session(&self, name: &str) -> UserSession {
         let nodes = self.cluster.urls().iter().map(|url| url.parse().unwrap()).collect();
         let cluster = Cluster::new(ClientSettings::new(nodes, 1)).unwrap();
-        let about = cluster.identity().await.unwrap();
+        let identity = cluster.identity().await.unwrap();
         let keys = KeyStore::open(&self.path("keys")).unwrap();
-        Person::open(cluster, about, &keys, Some(name), &|_| unreachable!("no passphrase")).await.unwrap()
+        UserSession::open(cluster, identity, &keys, Some(name), &|_| unreachable!("no passphrase")).await.unwrap()
     }
 }
 
 /// Runs a command and returns the elapsed seconds. Raises `memory` to the process's peak, in MiB, if that is higher.
-async fn run(command: &mut tokio::process::Command, memory: &mut f64) -> f64 {
+async fn time_command(command: &mut tokio::process::Command, memory: &mut f64) -> f64 {
     let start = now();
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = child.id().unwrap();
@@ -219,11 +230,11 @@ async fn run(command: &mut tokio::process::Command, memory: &mut f64) -> f64 {
         }
         *memory = peak_mib(pid).unwrap_or_default().max(*memory);
     };
-    let took = now().since(start).as_secs_f64();
-    let mut said = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut said).await.unwrap();
-    assert!(status.success(), "{command:?}: {status}, {said}");
-    took
+    let elapsed = now().since(start).as_secs_f64();
+    let mut stderr = String::new();
+    child.stderr.take().unwrap().read_to_string(&mut stderr).await.unwrap();
+    assert!(status.success(), "{command:?}: {status}, {stderr}");
+    elapsed
 }
 
 fn peak_mib(pid: u32) -> Option<f64> {
@@ -233,32 +244,34 @@ fn peak_mib(pid: u32) -> Option<f64> {
 }
 
 /// Serves the sealed files in `directory` by number over TLS, and returns the base URL.
-async fn bare(directory: PathBuf) -> String {
-    let valid = Validity::of_node(unix_millis() / 1000);
-    let authority = Authority::fresh(valid).unwrap();
-    let issued = authority.issue(NodeId(1), &[], valid).unwrap();
+async fn start_baseline_server(directory: PathBuf) -> String {
+    let validity = Validity::for_node(unix_millis() / 1000);
+    let ca = CertificateAuthority::generate(validity).unwrap();
+    let issued = ca.issue(NodeId(1), &[], validity).unwrap();
     let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
-    let credentials =
-        Credentials::new(NodeId(1), authority.certificate_pem(), certificate, key, valid.from_s + 1).unwrap();
+    let credentials = Credentials::new(NodeId(1), ca.certificate_pem(), certificate, key, validity.from_s + 1).unwrap();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
     let directory = web::Data::new(directory);
-    let file = async |directory: web::Data<PathBuf>, number: web::Path<u32>| {
+    let handler = async |directory: web::Data<PathBuf>, number: web::Path<u32>| {
         let file = File::open(directory.join(format!("locked_{number}.png"))).unwrap();
         let bytes = file.metadata().unwrap().len();
-        let pieces = stream::try_unfold(file, |mut file| async move {
-            let mut piece = vec![0; 64 << 10];
-            let read = Read::read(&mut file, &mut piece)?;
-            piece.truncate(read);
-            Ok::<_, std::io::Error>((read > 0).then(|| (Bytes::from(piece), file)))
+        let chunks = stream::try_unfold(file, |mut file| async move {
+            let mut chunk = vec![0; 64 << 10];
+            let read = Read::read(&mut file, &mut chunk)?;
+            chunk.truncate(read);
+            Ok::<_, std::io::Error>((read > 0).then(|| (Bytes::from(chunk), file)))
         });
-        HttpResponse::Ok().body(actix_web::body::SizedStream::new(bytes, pieces))
+        HttpResponse::Ok().body(actix_web::body::SizedStream::new(bytes, chunks))
     };
-    let app = move || App::new().app_data(directory.clone()).route("/{number}", web::get().to(file));
+    let app = move || App::new().app_data(directory.clone()).route("/{number}", web::get().to(handler));
     let server = HttpServer::new(app).workers(1).disable_signals();
     tokio::spawn(
         server
-            .listen_rustls_0_23(listener, server_config(Arc::new(Certificate::new(&credentials).unwrap())).unwrap())
+            .listen_rustls_0_23(
+                listener,
+                server_config(Arc::new(ServerCertificate::new(&credentials).unwrap())).unwrap(),
+            )
             .unwrap()
             .run(),
     );

@@ -3,30 +3,30 @@
 use std::str::FromStr;
 
 /// Parses the value that follows the flag `name` on the command line, or returns `default`.
-pub fn argument<T: FromStr>(name: &str, default: T) -> T {
-    let Some(text) = std::env::args().skip_while(|word| word != name).nth(1) else { return default };
+pub fn arg_or<T: FromStr>(name: &str, default: T) -> T {
+    let Some(text) = std::env::args().skip_while(|arg| arg != name).nth(1) else { return default };
     text.parse().unwrap_or_else(|_| panic!("{name} \"{text}\" is not a number"))
 }
 
 /// Prints `help` and returns `true` if `--help` or `-h` was passed.
-pub fn helped(help: &str) -> bool {
-    let asked = std::env::args().any(|word| word == "--help" || word == "-h");
-    if asked {
+pub fn print_help_if_requested(help: &str) -> bool {
+    let is_requested = std::env::args().any(|arg| arg == "--help" || arg == "-h");
+    if is_requested {
         println!("{help}");
     }
-    asked
+    is_requested
 }
 
 /// Returns the nearest-rank quantile of `samples`.
 #[allow(dead_code, reason = "not every benchmark has many samples")]
-pub fn quantile(samples: &[f64], share: f64) -> f64 {
+pub fn quantile(samples: &[f64], fraction: f64) -> f64 {
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
-    sorted[((share * sorted.len() as f64).ceil() as usize).clamp(1, sorted.len()) - 1]
+    sorted[((fraction * sorted.len() as f64).ceil() as usize).clamp(1, sorted.len()) - 1]
 }
 
 /// Formats a target and whether it was met.
-pub fn verdict(target: &str, is_met: impl FnOnce() -> bool) -> String {
+pub fn format_verdict(target: &str, is_met: impl FnOnce() -> bool) -> String {
     format!("target {target}: {}", if is_met() { "ok" } else { "MISSED" })
 }
 
@@ -43,12 +43,12 @@ pub fn memory_mib(pid: u32) -> f64 {
 pub fn cpu_seconds(pid: u32) -> f64 {
     // Linux reports user and kernel time in hundredths of a second on every architecture.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let behind_name = stat.rsplit_once(')').unwrap().1;
-    behind_name.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<f64>().unwrap() / 100.0).sum()
+    let after_comm = stat.rsplit_once(')').unwrap().1;
+    after_comm.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<f64>().unwrap() / 100.0).sum()
 }
 
 /// Describes the host in one line. Includes the load average, because background work degrades every result.
-pub fn machine() -> String {
+pub fn describe_machine() -> String {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     format!("{cores} cores, load before: {}", load.split(' ').next().unwrap_or("unknown"))

@@ -7,69 +7,70 @@ use serde_json::{Value, json};
 use testkit::TestCluster;
 
 /// Builds a `cloud-node` command that runs in the cluster's directory with the given environment variables.
-fn cloud_node(cluster: &TestCluster, variables: &[(&str, &str)], arguments: &str) -> Command {
+fn cloud_node(cluster: &TestCluster, env_vars: &[(&str, &str)], arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
     command.current_dir(cluster.directory()).args(arguments.split_whitespace());
-    command.env_remove("RUST_LOG").envs(variables.iter().copied());
+    command.env_remove("RUST_LOG").envs(env_vars.iter().copied());
     command
 }
 
 /// Runs the command and returns its exit code, stdout and stderr.
-fn output(command: &mut Command) -> (i32, String, String) {
+fn run(command: &mut Command) -> (i32, String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();
     (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
 /// Three nodes form a cluster without a configuration file, and `cloud-node config` prints an equivalent one.
 #[tokio::test(flavor = "multi_thread")]
-async fn variables_alone_make_a_cluster() {
-    let mut cluster = TestCluster::without_file(3);
-    let mut shown = String::new();
+async fn cluster_starts_from_env_vars_alone() {
+    let mut cluster = TestCluster::without_config_file(3);
+    let mut config = String::new();
     for id in 1..=3 {
-        let others = (1..=3).filter(|other| *other != id).map(|other| (other.to_string(), json!(cluster.url(other))));
+        let peer_urls =
+            (1..=3).filter(|other| *other != id).map(|other| (other.to_string(), json!(cluster.url(other))));
         let (node, port) = (id.to_string(), cluster.http_address(id).port().to_string());
-        let peers = Value::Object(others.collect()).to_string();
+        let peers = Value::Object(peer_urls.collect()).to_string();
         let timings = [("HEARTBEAT_MS", "120"), ("ELECTION_MIN_MS", "900"), ("ELECTION_MAX_MS", "1600")];
-        let variables = [&[("NODE_ID", &*node), ("PORT", &*port), ("PEERS_JSON", &*peers)][..], &timings].concat();
-        cluster.spawn_as(id, &mut cloud_node(&cluster, &variables, ""));
-        shown = output(&mut cloud_node(&cluster, &variables, "config")).1;
+        let env_vars = [&[("NODE_ID", &*node), ("PORT", &*port), ("PEERS_JSON", &*peers)][..], &timings].concat();
+        cluster.spawn_with_command(id, &mut cloud_node(&cluster, &env_vars, ""));
+        config = run(&mut cloud_node(&cluster, &env_vars, "config")).1;
     }
-    cluster.settled().await;
-    fs::write(cluster.directory().join("cluster.toml"), shown).unwrap();
-    cluster.done("set color blue").await;
+    cluster.wait_until_stable().await;
+    fs::write(cluster.directory().join("cluster.toml"), config).unwrap();
+    cluster.run_client_ok("set color blue").await;
 
     // Restart a node with the printed configuration.
     cluster.stop(2).await;
-    cluster.spawn_as(2, &mut cloud_node(&cluster, &[], "2 --config cluster.toml"));
-    cluster.settled().await;
-    assert_eq!(cluster.client("get color").await.1.trim(), "blue");
-    assert_eq!(cluster.log(3).matches("HEARTBEAT_MS=120").count(), 1, "each variable is logged once");
+    cluster.spawn_with_command(2, &mut cloud_node(&cluster, &[], "2 --config cluster.toml"));
+    cluster.wait_until_stable().await;
+    assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
+    assert_eq!(cluster.log(3).matches("HEARTBEAT_MS=120").count(), 1, "each variable should be logged once");
 }
 
 /// Environment variables apply only where intended, and a variable overridden by a flag is reported.
 #[test]
-fn a_node_number_and_flags_win_over_variables() {
-    let cluster = TestCluster::without_file(3);
-    let (code, _, stderr) = output(&mut cloud_node(&cluster, &[("PORT", "no port")], ""));
+fn node_id_argument_and_flags_override_env_vars() {
+    let cluster = TestCluster::without_config_file(3);
+    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "no port")], ""));
     assert!(code == 2 && stderr.contains("<NODE>") && stderr.contains("Usage"), "{stderr}");
-    let (code, _, stderr) = output(&mut cloud_node(&cluster, &[("PORT", "no port"), ("PEERS_JSON", "{")], ""));
+    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "no port"), ("PEERS_JSON", "{")], ""));
     assert!(code == 2 && stderr.contains("PEERS_JSON is set, but not NODE_ID"), "{stderr}");
-    let (code, shown, _) = output(&mut cloud_node(&cluster, &[("CLOUD_WORKERS", "")], "config"));
-    assert!(code == 0 && shown.contains("workers = 0 "), "an empty variable counts as none: {shown}");
+    let (code, config, _) = run(&mut cloud_node(&cluster, &[("CLOUD_WORKERS", "")], "config"));
+    assert!(code == 0 && config.contains("workers = 0 "), "an empty variable should be treated as unset: {config}");
 
-    let two = [("NODE_ID", "2"), ("PORT", "21102"), ("HEARTBEAT_MS", "90")];
-    let (code, shown, stderr) = output(&mut cloud_node(&cluster, &two, "config 1 --workers 3"));
+    let node_2_env = [("NODE_ID", "2"), ("PORT", "21102"), ("HEARTBEAT_MS", "90")];
+    let (code, config, stderr) = run(&mut cloud_node(&cluster, &node_2_env, "config 1 --workers 3"));
     assert!(code == 0 && stderr.contains("NODE_ID=2, PORT=21102: not used"), "{stderr}");
-    assert!(shown.contains("raft_heartbeat_ms = 400 ") && !shown.contains("21102"), "{shown}");
+    assert!(config.contains("raft_heartbeat_ms = 400 ") && !config.contains("21102"), "{config}");
 
-    let (code, shown, stderr) = output(&mut cloud_node(&cluster, &two, "config --listen 127.0.0.1:21103 -o json"));
+    let (code, config, stderr) = run(&mut cloud_node(&cluster, &node_2_env, "config --listen 127.0.0.1:21103 -o json"));
     assert!(code == 0 && stderr.contains("PORT=21102: not used, since --listen says 127.0.0.1:21103"), "{stderr}");
-    let shown: Value = serde_json::from_str(&shown).unwrap();
+    let config: Value = serde_json::from_str(&config).unwrap();
     let node = json!({"value": {"id": 2, "http": "127.0.0.1:21103"}, "origin": "--listen"});
-    assert_eq!(shown["nodes.2"], node);
-    assert_eq!(shown["election.raft_heartbeat_ms"], json!({"value": 90, "origin": "HEARTBEAT_MS"}));
-    assert_eq!(shown["secrets"], json!({"value": null, "origin": "default"}));
+    assert_eq!(config["nodes.2"], node);
+    assert_eq!(config["election.raft_heartbeat_ms"], json!({"value": 90, "origin": "HEARTBEAT_MS"}));
+    assert_eq!(config["secrets"], json!({"value": null, "origin": "default"}));
 
-    let (code, _, stderr) = output(&mut cloud_node(&cluster, &[("NODE_ID", "1"), ("PEERS_JSON", "{2:x}")], ""));
+    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("NODE_ID", "1"), ("PEERS_JSON", "{2:x}")], ""));
     assert!(code == 2 && stderr.starts_with("cloud-node: PEERS_JSON: "), "{stderr}");
 }

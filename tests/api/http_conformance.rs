@@ -6,14 +6,14 @@ use image_cloud_base::protocol::job::route as job;
 use image_cloud_base::protocol::kv::route as kv;
 use reqwest::header::{ALLOW, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 use serde_json::{Value, json};
-use testkit::{DEADLINE, TestCluster};
+use testkit::{TestCluster, WAIT_TIMEOUT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// An HTTP response as received on the wire.
 #[derive(Debug)]
-struct Answer {
+struct RawResponse {
     status: String,
     headers: BTreeMap<String, String>,
     body: String,
@@ -21,43 +21,43 @@ struct Answer {
 
 /// Sends an HTTP/1.0 request without headers. Reads until the response contains `until` or the node closes the
 /// connection.
-async fn ask_in_http_1_0(cluster: &TestCluster, line: &str, until: Option<&str>) -> Answer {
+async fn send_http_1_0(cluster: &TestCluster, request_line: &str, until: Option<&str>) -> RawResponse {
     let mut stream = TcpStream::connect(cluster.http_address(1)).await.unwrap();
-    stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    stream.write_all(format!("{request_line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
     let mut bytes = Vec::new();
     let read = async {
         while stream.read_buf(&mut bytes).await.unwrap() > 0 {
-            if until.is_some_and(|words| String::from_utf8_lossy(&bytes).contains(words)) {
+            if until.is_some_and(|marker| String::from_utf8_lossy(&bytes).contains(marker)) {
                 break;
             }
         }
     };
-    timeout(DEADLINE, read).await.unwrap_or_else(|_| panic!("{line}: the answer does not end"));
-    let answer = String::from_utf8(bytes).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    timeout(WAIT_TIMEOUT, read).await.unwrap_or_else(|_| panic!("{request_line}: timed out reading the response"));
+    let response = String::from_utf8(bytes).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let status = lines.next().unwrap().to_owned();
     let headers = lines.map(|line| line.split_once(": ").unwrap()).map(|(name, value)| (name.into(), value.into()));
-    Answer { status, headers: headers.collect(), body: body.to_owned() }
+    RawResponse { status, headers: headers.collect(), body: body.to_owned() }
 }
 
-async fn json_of(response: reqwest::Response) -> Value {
+async fn json_body(response: reqwest::Response) -> Value {
     serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
 }
 
 /// Sets a key and returns the revision of the write.
 async fn put(cluster: &TestCluster, key: &str) -> u64 {
     let request = reqwest::Client::new().put(format!("{}{}/{key}", cluster.url(1), kv::KV)).body("blue");
-    json_of(request.send().await.unwrap()).await["revision"].as_u64().unwrap()
+    json_body(request.send().await.unwrap()).await["revision"].as_u64().unwrap()
 }
 
 /// On every path, HEAD returns the same headers as GET without a body, and terminates even if GET streams. An
 /// unsupported method returns 405 with an `Allow` header.
 #[tokio::test(flavor = "multi_thread")]
-async fn head_works_wherever_get_does_and_a_wrong_method_is_told_the_right_ones() {
+async fn head_mirrors_get_and_405_lists_allowed_methods() {
     let cluster = TestCluster::single("").await;
     put(&cluster, "color").await;
-    let document = json_of(reqwest::get(cluster.url(1) + job::OPENAPI).await.unwrap()).await;
+    let document = json_body(reqwest::get(cluster.url(1) + job::OPENAPI).await.unwrap()).await;
     for (path, operations) in document["paths"].as_object().unwrap() {
         let mut methods: BTreeSet<String> =
             operations.as_object().unwrap().keys().map(|method| method.to_uppercase()).collect();
@@ -65,19 +65,19 @@ async fn head_works_wherever_get_does_and_a_wrong_method_is_told_the_right_ones(
         if methods.contains("GET") {
             methods.insert("HEAD".to_owned());
             let until = (path == kv::WATCH).then_some("watching");
-            let got = ask_in_http_1_0(&cluster, &format!("GET {path}"), until).await;
-            let head = ask_in_http_1_0(&cluster, &format!("HEAD {path}"), None).await;
-            assert_eq!((&head.status, head.body.as_str()), (&got.status, ""), "{path}");
-            assert!(head.headers.keys().eq(got.headers.keys()), "{path}: {head:?}, {got:?}");
-            assert_eq!(head.headers["content-type"], got.headers["content-type"], "{path}");
+            let get = send_http_1_0(&cluster, &format!("GET {path}"), until).await;
+            let head = send_http_1_0(&cluster, &format!("HEAD {path}"), None).await;
+            assert_eq!((&head.status, head.body.as_str()), (&get.status, ""), "{path}");
+            assert!(head.headers.keys().eq(get.headers.keys()), "{path}: {head:?}, {get:?}");
+            assert_eq!(head.headers["content-type"], get.headers["content-type"], "{path}");
             if path.ends_with("color") || path == job::OPENAPI {
-                assert_eq!(head.headers["content-length"], got.body.len().to_string(), "{path}");
+                assert_eq!(head.headers["content-length"], get.body.len().to_string(), "{path}");
             }
         }
-        let wrong = reqwest::Client::new().patch(cluster.url(1) + path.as_str()).send().await.unwrap();
-        assert_eq!(wrong.status().as_u16(), 405, "{path}");
-        assert_eq!(wrong.headers()[CONTENT_TYPE], "application/problem+json", "{path}");
-        let allowed = wrong.headers()[ALLOW].to_str().unwrap();
+        let patch_response = reqwest::Client::new().patch(cluster.url(1) + path.as_str()).send().await.unwrap();
+        assert_eq!(patch_response.status().as_u16(), 405, "{path}");
+        assert_eq!(patch_response.headers()[CONTENT_TYPE], "application/problem+json", "{path}");
+        let allowed = patch_response.headers()[ALLOW].to_str().unwrap();
         assert_eq!(allowed.split(", ").map(str::to_owned).collect::<BTreeSet<_>>(), methods, "{path}");
     }
 }
@@ -85,7 +85,7 @@ async fn head_works_wherever_get_does_and_a_wrong_method_is_told_the_right_ones(
 /// A browser's `EventSource` reconnects with the last event ID it received. It either misses no events or gets an
 /// error.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
+async fn watch_resumes_after_last_event_id() {
     let cluster = TestCluster::single("").await;
     let first = put(&cluster, "a").await;
     put(&cluster, "b").await;
@@ -98,15 +98,15 @@ async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
         let mut stream = watch(after, &last_event_id).await.unwrap();
         let mut text = String::new();
         while !text.contains("data: ") || !text.ends_with("\n\n") {
-            let piece = timeout(DEADLINE, stream.chunk()).await.expect("it is told").unwrap();
-            text += std::str::from_utf8(&piece.expect("the stream goes on")).unwrap();
+            let chunk = timeout(WAIT_TIMEOUT, stream.chunk()).await.expect("an event should arrive").unwrap();
+            text += std::str::from_utf8(&chunk.expect("the stream should stay open")).unwrap();
         }
-        let told = text.lines().find_map(|line| line.strip_prefix("data: ")).unwrap();
-        assert_eq!(serde_json::from_str::<Value>(told).unwrap()["key"], key, "{text}");
+        let data = text.lines().find_map(|line| line.strip_prefix("data: ")).unwrap();
+        assert_eq!(serde_json::from_str::<Value>(data).unwrap()["key"], key, "{text}");
     }
-    let refused = watch(last, "yesterday").await.unwrap();
-    assert_eq!(refused.status().as_u16(), 400);
-    let detail = json_of(refused).await["detail"].to_string();
+    let rejected = watch(last, "yesterday").await.unwrap();
+    assert_eq!(rejected.status().as_u16(), 400);
+    let detail = json_body(rejected).await["detail"].to_string();
     assert!(detail.contains("last-event-id") && detail.contains("yesterday"), "{detail}");
 
     // Write more changes than a node retains.
@@ -119,100 +119,105 @@ async fn a_stream_that_broke_off_goes_on_behind_its_last_event() {
     let by_header = watch(last + 30, &first.to_string()).await.unwrap();
     let by_query = watch(first, "").await.unwrap();
     assert_eq!((by_header.status().as_u16(), by_query.status().as_u16()), (410, 410));
-    assert_eq!(json_of(by_header).await, json_of(by_query).await);
+    assert_eq!(json_body(by_header).await, json_body(by_query).await);
 }
 
 /// A write retried with a different encoding of the same request ID is deduplicated.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_id_is_the_same_in_each_form() {
+async fn request_id_encodings_are_equivalent() {
     let cluster = TestCluster::single("").await;
-    let forms = [
+    let encodings = [
         "0123456789abcdef0123456789abcdef",
         "0123456789ABCDEF0123456789ABCDEF",
         "01234567-89ab-cdef-0123-456789abcdef",
         "\"01234567-89AB-CDEF-0123-456789ABCDEF\"",
         "\"0123456789abcdef0123456789abcdef\"",
     ];
-    for form in forms {
+    for encoding in encodings {
         let request = reqwest::Client::new().post(format!("{}{}/visits?add=1", cluster.url(1), kv::KV));
-        let answer = json_of(request.header(job::REQUEST_ID, form).send().await.unwrap()).await;
-        assert_eq!(answer["results"], json!([{"sum": 1}]), "{form}: {answer}");
+        let response = json_body(request.header(job::REQUEST_ID, encoding).send().await.unwrap()).await;
+        assert_eq!(response["results"], json!([{"sum": 1}]), "{encoding}: {response}");
     }
 }
 
 /// A client that has cached the document gets 304 for any valid form of `If-None-Match`, including those sent by
 /// intermediate caches.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_known_document_is_not_sent_again() {
+async fn matching_etag_returns_not_modified() {
     let cluster = TestCluster::single("").await;
-    let ask = async |names: &[&str]| {
+    let get_document = async |etags: &[&str]| {
         let request = reqwest::Client::new().get(cluster.url(1) + job::OPENAPI);
-        names.iter().fold(request, |request, name| request.header(IF_NONE_MATCH, *name)).send().await.unwrap()
+        etags.iter().fold(request, |request, etag| request.header(IF_NONE_MATCH, *etag)).send().await.unwrap()
     };
-    let served = ask(&[]).await;
-    let tag = served.headers()[ETAG].to_str().unwrap();
-    let (weak, list) = (format!("W/{tag}"), format!("\"other\", W/\"an,other\",{tag}"));
-    for names in [&["*"][..], &[tag], &[&weak], &[&list], &["\"other\"", &weak]] {
-        let known = ask(names).await;
-        assert_eq!((known.status().as_u16(), &known.headers()[ETAG]), (304, &served.headers()[ETAG]), "{names:?}");
+    let initial = get_document(&[]).await;
+    let current_etag = initial.headers()[ETAG].to_str().unwrap();
+    let (weak, list) = (format!("W/{current_etag}"), format!("\"other\", W/\"an,other\",{current_etag}"));
+    for etags in [&["*"][..], &[current_etag], &[&weak], &[&list], &["\"other\"", &weak]] {
+        let cached = get_document(etags).await;
+        assert_eq!((cached.status().as_u16(), &cached.headers()[ETAG]), (304, &initial.headers()[ETAG]), "{etags:?}");
     }
-    for other in ["\"other\"", "W/\"*\"", tag.trim_matches('"'), "\"a,*,b\""] {
-        assert_eq!(ask(&[other]).await.status().as_u16(), 200, "{other}");
+    for other in ["\"other\"", "W/\"*\"", current_etag.trim_matches('"'), "\"a,*,b\""] {
+        assert_eq!(get_document(&[other]).await.status().as_u16(), 200, "{other}");
     }
 }
 
-/// HTTP/1.0 clients such as load balancers and scripts work without a `Host` header or chunked encoding. JSON is
+/// HTTP/1.0 clients such as load balancers and scripts work without a `HostInfo` header or chunked encoding. JSON is
 /// accepted with the form content type that `curl -d` sends.
 #[tokio::test(flavor = "multi_thread")]
-async fn simple_clients_are_understood() {
+async fn http_1_0_and_form_content_type_are_accepted() {
     let cluster = TestCluster::single("").await;
-    let ready = ask_in_http_1_0(&cluster, &format!("GET {}", job::READYZ), None).await;
+    let ready = send_http_1_0(&cluster, &format!("GET {}", job::READYZ), None).await;
     assert_eq!((ready.status.as_str(), ready.body.as_str()), ("HTTP/1.0 200 OK", "ready\n"));
-    let stream = ask_in_http_1_0(&cluster, &format!("GET {}?after=0", kv::WATCH), Some("watching")).await;
+    let stream = send_http_1_0(&cluster, &format!("GET {}?after=0", kv::WATCH), Some("watching")).await;
     assert!(!stream.headers.contains_key("transfer-encoding") && stream.body.starts_with("id: 0\n"), "{stream:?}");
 
     let batch = r#"{"operations": [{"op": "put", "key": "color", "value": "blue"}]}"#;
-    let form = "application/x-www-form-urlencoded";
-    let request = reqwest::Client::new().post(cluster.url(1) + kv::KV).header(CONTENT_TYPE, form).body(batch);
+    let form_content_type = "application/x-www-form-urlencoded";
+    let request =
+        reqwest::Client::new().post(cluster.url(1) + kv::KV).header(CONTENT_TYPE, form_content_type).body(batch);
     assert_eq!(request.send().await.unwrap().status().as_u16(), 200);
-    let request = reqwest::Client::new().post(cluster.url(1) + job::FAIL).header(CONTENT_TYPE, form);
+    let request = reqwest::Client::new().post(cluster.url(1) + job::FAIL).header(CONTENT_TYPE, form_content_type);
     let request = request.bearer_auth(cluster.admin_token().secret()).body(r#"{"duration_ms": 1}"#);
     assert_eq!(request.send().await.unwrap().status().as_u16(), 202);
 }
 
 /// A cross-origin form can post JSON as plain text without a preflight request. Sandboxed pages send the origin `null`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_form_on_a_foreign_page_changes_nothing() {
+async fn cross_origin_form_post_is_rejected() {
     let cluster = TestCluster::single("").await;
     put(&cluster, "mine").await;
     let url = cluster.url(1) + kv::KV;
     let http = reqwest::Client::new();
     let write = async |origin: &str| {
-        let form = http.post(&url).header("origin", origin).header(CONTENT_TYPE, "text/plain");
-        let written = form.body(r#"{"operations":[{"op":"delete","key":"mine"}]}"#).send().await.unwrap();
-        written.status().as_u16()
+        let request = http.post(&url).header("origin", origin).header(CONTENT_TYPE, "text/plain");
+        let response = request.body(r#"{"operations":[{"op":"delete","key":"mine"}]}"#).send().await.unwrap();
+        response.status().as_u16()
     };
-    for foreign in ["http://evil.example", "null", "http://127.0.0.1:1"] {
-        assert_eq!(write(foreign).await, 403, "{foreign}");
+    for foreign_origin in ["http://evil.example", "null", "http://127.0.0.1:1"] {
+        assert_eq!(write(foreign_origin).await, 403, "{foreign_origin}");
     }
-    assert_eq!(http.get(format!("{url}/mine")).send().await.unwrap().status().as_u16(), 200, "it is still there");
-    assert_eq!(write(&cluster.url(1)).await, 200, "its own pages may");
+    assert_eq!(
+        http.get(format!("{url}/mine")).send().await.unwrap().status().as_u16(),
+        200,
+        "the key should still exist"
+    );
+    assert_eq!(write(&cluster.url(1)).await, 200, "same-origin writes should be allowed");
 }
 
 /// `If-None-Match: *` prevents overwriting a key and `If-Match: *` prevents creating one, per the HTTP standard.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_heeds_the_conditions_in_its_head() {
+async fn write_honors_precondition_headers() {
     let cluster = TestCluster::single("").await;
     let url = format!("{}{}/color", cluster.url(1), kv::KV);
     let http = reqwest::Client::new();
-    let put = async |condition, tag: &str, value: &'static str| {
-        http.put(&url).header(condition, tag).body(value).send().await.unwrap().status().as_u16()
+    let put = async |condition, etag: &str, value: &'static str| {
+        http.put(&url).header(condition, etag).body(value).send().await.unwrap().status().as_u16()
     };
-    assert_eq!(put(IF_MATCH, "*", "red").await, 412, "there is none yet");
+    assert_eq!(put(IF_MATCH, "*", "red").await, 412, "the key does not exist yet");
     assert_eq!(put(IF_NONE_MATCH, "*", "blue").await, 200);
     assert_eq!(put(IF_NONE_MATCH, "*", "green").await, 412);
-    assert_eq!(put(IF_MATCH, "\"a\"", "green").await, 400, "a value has no tag");
+    assert_eq!(put(IF_MATCH, "\"a\"", "green").await, 400, "values have no ETag");
     assert_eq!(http.get(&url).send().await.unwrap().text().await.unwrap(), "blue");
-    let removed = http.delete(&url).header(IF_MATCH, "*").send().await.unwrap();
-    assert_eq!(removed.status().as_u16(), 200);
+    let response = http.delete(&url).header(IF_MATCH, "*").send().await.unwrap();
+    assert_eq!(response.status().as_u16(), 200);
 }

@@ -5,17 +5,17 @@ use std::process::{Command, Output, Stdio};
 
 use image_cloud_base::protocol::job::route;
 use image_cloud_image::{Limits, inspect};
-use testkit::{TestCluster, picture};
+use testkit::{TestCluster, test_png};
 
-fn run(program: &str, cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
-    let mut command = Command::new(program);
+fn run(binary: &str, cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
+    let mut command = Command::new(binary);
     command.current_dir(cluster.directory()).args(arguments).stdin(Stdio::null()).env_remove("RUST_LOG");
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (status.code().unwrap(), text(stdout), text(stderr))
 }
 
-fn key(cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
+fn run_key_command(cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
     run(env!("CARGO_BIN_EXE_cloud-node"), cluster, &[&["key"], arguments, &["--config", "cluster.toml"]].concat())
 }
 
@@ -25,8 +25,8 @@ fn decrypt(cluster: &TestCluster, file: &str) -> (i32, String, String) {
 }
 
 /// Seals an image on a running node, saves it as `name`, and returns the ID of the key used.
-async fn sealed(cluster: &TestCluster, name: &str) -> String {
-    let response = cluster.post(1, route::SEAL, picture(1)).await.unwrap();
+async fn seal_to_file(cluster: &TestCluster, name: &str) -> String {
+    let response = cluster.post(1, route::SEAL, test_png(1)).await.unwrap();
     assert_eq!(response.status(), 200);
     let file = response.bytes().await.unwrap();
     std::fs::write(cluster.directory().join(name), &file).unwrap();
@@ -34,43 +34,43 @@ async fn sealed(cluster: &TestCluster, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotated_key_still_opens_and_a_retired_one_is_refused_by_name_while_the_node_runs() {
+async fn rotated_key_still_decrypts_and_retired_key_is_rejected() {
     let mut cluster = TestCluster::single("").await;
-    cluster.settled().await;
-    let first = sealed(&cluster, "old.png").await;
-    let (code, said, error) = key(&cluster, &["rotate"]);
-    assert_eq!(code, 0, "{error}");
-    let second = sealed(&cluster, "new.png").await;
-    assert_ne!(first, second);
-    assert!(said.contains(&format!("Made the cluster key {second}")), "{said}");
+    cluster.wait_until_stable().await;
+    let old_key_id = seal_to_file(&cluster, "old.png").await;
+    let (code, stdout, stderr) = run_key_command(&cluster, &["rotate"]);
+    assert_eq!(code, 0, "{stderr}");
+    let new_key_id = seal_to_file(&cluster, "new.png").await;
+    assert_ne!(old_key_id, new_key_id);
+    assert!(stdout.contains(&format!("Made the cluster key {new_key_id}")), "{stdout}");
     for name in ["old.png", "new.png"] {
-        let (code, _, error) = decrypt(&cluster, name);
-        assert_eq!(code, 0, "{error}");
-        assert_eq!(std::fs::read(cluster.directory().join("opened.png")).unwrap(), picture(1));
+        let (code, _, stderr) = decrypt(&cluster, name);
+        assert_eq!(code, 0, "{stderr}");
+        assert_eq!(std::fs::read(cluster.directory().join("opened.png")).unwrap(), test_png(1));
     }
 
-    let (code, _, error) = key(&cluster, &["retire", &second]);
-    assert_eq!(code, 2, "{error}");
-    assert!(error.contains(&format!("{second} is the current cluster key")), "{error}");
-    let (code, said, error) = key(&cluster, &["retire", &first]);
-    assert_eq!(code, 0, "{error}");
-    assert!(said.contains(&format!("Retired the cluster key {first}")), "{said}");
-    let (code, _, error) = decrypt(&cluster, "old.png");
-    assert_eq!(code, 5, "{error}");
+    let (code, _, stderr) = run_key_command(&cluster, &["retire", &new_key_id]);
+    assert_eq!(code, 2, "{stderr}");
+    assert!(stderr.contains(&format!("{new_key_id} is the current cluster key")), "{stderr}");
+    let (code, stdout, stderr) = run_key_command(&cluster, &["retire", &old_key_id]);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stdout.contains(&format!("Retired the cluster key {old_key_id}")), "{stdout}");
+    let (code, _, stderr) = decrypt(&cluster, "old.png");
+    assert_eq!(code, 5, "{stderr}");
     assert!(
-        error.contains(&format!("this image is locked under the cluster key {first}, which was retired")),
-        "{error}"
+        stderr.contains(&format!("this image is locked under the cluster key {old_key_id}, which was retired")),
+        "{stderr}"
     );
     assert_eq!(decrypt(&cluster, "new.png").0, 0);
-    assert_eq!(sealed(&cluster, "newer.png").await, second);
+    assert_eq!(seal_to_file(&cluster, "newer.png").await, new_key_id);
 
-    let (_, listed, _) = key(&cluster, &["list"]);
-    let lines: Vec<&str> = listed.lines().collect();
-    assert!(lines[1].starts_with(&format!("{second}  current")), "{listed}");
-    assert!(lines[2].starts_with(&format!("{first}  retired")), "{listed}");
+    let (_, listing, _) = run_key_command(&cluster, &["list"]);
+    let lines: Vec<&str> = listing.lines().collect();
+    assert!(lines[1].starts_with(&format!("{new_key_id}  current")), "{listing}");
+    assert!(lines[2].starts_with(&format!("{old_key_id}  retired")), "{listing}");
     // The node uses the same keys after a restart.
     cluster.stop(1).await;
     cluster.spawn(1);
-    cluster.settled().await;
-    assert_eq!(sealed(&cluster, "newest.png").await, second);
+    cluster.wait_until_stable().await;
+    assert_eq!(seal_to_file(&cluster, "newest.png").await, new_key_id);
 }

@@ -1,7 +1,7 @@
 //! Tests of the CLI and the HTTP API without fault injection. Each test starts a single node unless it covers
 //! replication.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+#![allow(clippy::unwrap_used, reason = "tests and their helpers report failures by panicking")]
 
 mod albums;
 mod authentication;

@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use testkit::web::{ServedPage, assert_routes_require_code, raw_status, spellings};
-use testkit::{Story, TestCluster, picture, wait_for};
+use testkit::web::{ServedPage, assert_routes_require_code, path_variants, raw_status};
+use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_route_of_a_local_page_requires_the_access_code() {
-    let story = Story::begin(&["alice"]).await;
-    let gallery = story.cluster.client_command(&story.words("serve --user alice --page-port 0 --pictures @"));
+async fn local_web_routes_require_access_code() {
+    let story = SharingFixture::start(&["alice"]).await;
+    let gallery = story.cluster.client_command(&story.expand_args("serve --user alice --page-port 0 --pictures @"));
     let gallery = ServedPage::start(gallery).await;
     assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/web/gallery/mod.rs")).await;
     let dashboard = ServedPage::start(story.cluster.client_command("dashboard --control --port 0")).await;
@@ -21,43 +21,46 @@ async fn every_route_of_a_local_page_requires_the_access_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_spelling_of_a_path_bypasses_a_nodes_authentication() {
+async fn path_variants_do_not_bypass_authentication() {
     let mut cluster = TestCluster::configure(1, "");
-    cluster.spawn_with(1, &["--insecure-http"]);
-    wait_for("the node accepts writes", async || (cluster.client("set a b").await.0 == 0).then_some(())).await;
+    cluster.spawn_with_args(1, &["--insecure-http"]);
+    wait_for("the node accepts writes", async || (cluster.run_client("set a b").await.0 == 0).then_some(())).await;
     let host = cluster.http_address(1).to_string();
     let document: serde_json::Value = serde_json::from_str(&image_cloud_node::http::openapi_json()).unwrap();
-    let public = ["/livez", "/readyz", "/api/v1/openapi.json", "/api/v1/cluster/identity"];
+    let public_paths = ["/livez", "/readyz", "/api/v1/openapi.json", "/api/v1/cluster/identity"];
     for (path, operations) in
-        document["paths"].as_object().unwrap().iter().filter(|(path, _)| !public.contains(&&***path))
+        document["paths"].as_object().unwrap().iter().filter(|(path, _)| !public_paths.contains(&&***path))
     {
         for method in operations.as_object().unwrap().keys().map(|method| method.to_uppercase()) {
-            for path in spellings(&path.replace(['{', '}'], "")) {
+            for path in path_variants(&path.replace(['{', '}'], "")) {
                 assert_eq!(raw_status(&host, &method, &path, "").await, 401, "{method} {path}");
             }
         }
     }
 
-    cluster.done("shutdown 1 --yes").await;
-    wait_for("the node stands by", async || cluster.client("status").await.1.contains("stands by").then_some(())).await;
+    cluster.run_client_ok("shutdown 1 --yes").await;
+    wait_for("the node is in standby", async || {
+        cluster.run_client("status").await.1.contains("stands by").then_some(())
+    })
+    .await;
     for (method, path) in [("GET", "/api/v1/status"), ("GET", "/api/v1/events"), ("POST", "/api/v1/node/restart")] {
         assert_eq!(raw_status(&host, method, path, "").await, 401, "{path}");
-        for path in spellings(path) {
+        for path in path_variants(path) {
             assert!([401, 503].contains(&raw_status(&host, method, &path, "").await), "{method} {path}");
         }
     }
 }
 
 /// A TCP proxy that records what clients send to a node.
-struct Recorder {
+struct RecordingProxy {
     address: SocketAddr,
     received: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Recorder {
-    async fn in_front_of(node: SocketAddr) -> Recorder {
+impl RecordingProxy {
+    async fn start(node: SocketAddr) -> RecordingProxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let recorder = Recorder { address: listener.local_addr().unwrap(), received: Arc::default() };
+        let recorder = RecordingProxy { address: listener.local_addr().unwrap(), received: Arc::default() };
         let received = recorder.received.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -80,11 +83,11 @@ impl Recorder {
     /// Returns whether the node has received an image, raw or base64-encoded, since the last call. Detects PNG (the
     /// original, or the sealed PNG, which the cluster key can unseal) and JPEG (a preview, or a share link's downscaled
     /// rendition).
-    fn saw_an_image(&self, expected_request: &str) -> bool {
+    fn saw_image(&self, expected_request: &str) -> bool {
         let received = std::mem::take(&mut *self.received.lock().unwrap());
         let contains = |needle: &[u8]| received.windows(needle.len()).any(|window| window == needle);
-        assert!(contains(expected_request.as_bytes()), "{expected_request} did not pass the proxy");
-        assert!(!contains(b"canary"), "the node received the name of an album, or a name in a share link");
+        assert!(contains(expected_request.as_bytes()), "{expected_request} did not go through the proxy");
+        assert!(!contains(b"canary"), "an album name or a name in a share link leaked to the node");
         has_image(&received)
     }
 }
@@ -96,40 +99,40 @@ fn has_image(bytes: &[u8]) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sharing_sends_no_plaintext_to_the_cluster() {
-    const UPLOAD: &str = "PUT /api/v1/kept";
-    let story = Story::begin(&["alice", "bob"]).await;
-    let recorder = Recorder::in_front_of(story.cluster.http_address(1)).await;
-    fs::write(story.path("canary.png"), picture(30)).unwrap();
+    const UPLOAD_REQUEST: &str = "PUT /api/v1/kept";
+    let story = SharingFixture::start(&["alice", "bob"]).await;
+    let recorder = RecordingProxy::start(story.cluster.http_address(1)).await;
+    fs::write(story.path("canary.png"), test_png(30)).unwrap();
     let via_recorder = |command: &str| format!("{command} --user alice --nodes {}", recorder.address);
     for (seed, (command, request)) in (1..).zip([
-        ("share IMAGE --to bob=1", UPLOAD),
-        ("share IMAGE --to bob=1 --local", UPLOAD),
-        ("share IMAGE --to bob=1 --preview=sharp", UPLOAD),
+        ("share IMAGE --to bob=1", UPLOAD_REQUEST),
+        ("share IMAGE --to bob=1 --local", UPLOAD_REQUEST),
+        ("share IMAGE --to bob=1 --preview=sharp", UPLOAD_REQUEST),
         ("share IMAGE --to bob=1 --no-keep", "POST /api/v1/letters"),
-        ("share @canary.png --link canary", UPLOAD),
-        ("share IMAGE --link Grandma --original", UPLOAD),
-        ("album canary IMAGE --to bob=1 --link canary --preview", UPLOAD),
-        ("album canary IMAGE", UPLOAD),
+        ("share @canary.png --link canary", UPLOAD_REQUEST),
+        ("share IMAGE --link Grandma --original", UPLOAD_REQUEST),
+        ("album canary IMAGE --to bob=1 --link canary --preview", UPLOAD_REQUEST),
+        ("album canary IMAGE", UPLOAD_REQUEST),
         ("encrypt IMAGE --to bob=1 --local -o @local.png", "POST /api/v1/"),
         ("view @locked_1.png -o @viewed.png", "POST /api/v1/"),
     ]) {
-        fs::write(story.path(&format!("{seed}.png")), picture(seed)).unwrap();
-        story.done(&via_recorder(&command.replace("IMAGE", &format!("@{seed}.png")))).await;
-        assert!(!recorder.saw_an_image(request), "{command}");
+        fs::write(story.path(&format!("{seed}.png")), test_png(seed)).unwrap();
+        story.run_ok(&via_recorder(&command.replace("IMAGE", &format!("@{seed}.png")))).await;
+        assert!(!recorder.saw_image(request), "{command}");
     }
 
-    let serve = story.words(&via_recorder("serve --page-port 0 --pictures @"));
-    let gallery = ServedPage::start(story.cluster.client_command(&serve)).await;
-    gallery.post("lock?name=dropped.png&to=bob=1&preview=sharp", picture(20)).await;
-    assert!(!recorder.saw_an_image(UPLOAD), "gallery upload");
-    let copy: u64 = gallery.post("copy?name=linked.png", picture(21)).await.json().await.unwrap();
-    let link = json!({"copies": [copy], "name": "Grandma", "views": 1, "days": 1});
+    let serve_args = story.expand_args(&via_recorder("serve --page-port 0 --pictures @"));
+    let gallery = ServedPage::start(story.cluster.client_command(&serve_args)).await;
+    gallery.post("lock?name=dropped.png&to=bob=1&preview=sharp", test_png(20)).await;
+    assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery upload");
+    let rendition_id: u64 = gallery.post("copy?name=linked.png", test_png(21)).await.json().await.unwrap();
+    let link = json!({"copies": [rendition_id], "name": "Grandma", "views": 1, "days": 1});
     gallery.post("link", link.to_string().into()).await;
-    assert!(!recorder.saw_an_image(UPLOAD), "gallery link");
+    assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery link");
 
     // The documented exception, which also shows that the recorder detects plaintext.
-    story.done(&via_recorder("encrypt @photo.png -o @job.png")).await;
-    assert!(recorder.saw_an_image("POST /api/v1/"));
+    story.run_ok(&via_recorder("encrypt @photo.png -o @job.png")).await;
+    assert!(recorder.saw_image("POST /api/v1/"));
     for directory in ["data/kept", "data/node-1/raft/log"] {
         for file in fs::read_dir(story.cluster.directory().join(directory)).unwrap() {
             let path = file.unwrap().path();
@@ -140,27 +143,30 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
     }
     // The cluster key unseals any sealed PNG, including one written by `share`.
     let key = story.cluster.directory().join("data/cluster/cluster.key");
-    story.done(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
-    assert!(story.read("opened.png") == picture(1));
+    story.run_ok(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
+    assert!(story.read("opened.png") == test_png(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_sender_cannot_choose_a_dangerous_file_name() {
-    let story = Story::begin(&["alice", "bob"]).await;
+async fn sender_file_names_are_sanitized() {
+    let story = SharingFixture::start(&["alice", "bob"]).await;
     let names = [".bash_aliases", "-rf", "photo\u{202e}gnp.exe", "a:b.png"];
     for name in names {
         fs::write(story.path(name), format!("GIF89a {name}")).unwrap();
     }
-    story.done(&format!("share {} --to bob=1 --user alice", names.map(|name| format!("@{name}")).join(" "))).await;
-    assert!(!story.done("inbox --user bob").await.contains('\u{202e}'));
-    story.done("fetch all --user bob -o @fetched/").await;
-    story.done("view @fetched --user bob -o @opened/").await;
-    let files = |directory| {
+    story.run_ok(&format!("share {} --to bob=1 --user alice", names.map(|name| format!("@{name}")).join(" "))).await;
+    assert!(!story.run_ok("inbox --user bob").await.contains('\u{202e}'));
+    story.run_ok("fetch all --user bob -o @fetched/").await;
+    story.run_ok("view @fetched --user bob -o @opened/").await;
+    let list_files = |directory| {
         let entries = fs::read_dir(story.path(directory)).unwrap();
         let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     };
-    assert_eq!(files("fetched"), ["locked_a_b.png", "locked_bash_aliases.png", "locked_photognp.png", "locked_rf.png"]);
-    assert_eq!(files("opened"), ["a_b.gif", "bash_aliases.gif", "photognp.exe.gif", "rf.gif"]);
+    assert_eq!(
+        list_files("fetched"),
+        ["locked_a_b.png", "locked_bash_aliases.png", "locked_photognp.png", "locked_rf.png"]
+    );
+    assert_eq!(list_files("opened"), ["a_b.gif", "bash_aliases.gif", "photognp.exe.gif", "rf.gif"]);
 }

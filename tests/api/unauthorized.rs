@@ -3,315 +3,385 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::identity::{self, SealedFor, UserSecret};
+use image_cloud_base::identity::{self, SealContext, UserSecret};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::rights::{ImageAction, MOST_VIEWS};
+use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing::{
-    HeaderAnswer, HeaderRequest, LookRequest, Registration, RightsAnswer, Rotation, UserChanged, route,
+    HeaderRequest, HeaderResponse, KeyRotation, Registration, RightsInfoRequest, RightsResponse, UserChangeResponse,
+    route,
 };
-use image_cloud_base::protocol::user::SIGNED_WITHIN_MS;
+use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use image_cloud_base::time;
 use image_cloud_image::{
-    ClusterKey, DataKey, Header, ImageError, ImageNonce, Limits, Scratch, SealOptions, Terms, Wrap,
+    AccessTerms, BufferPool, ClusterKey, DataKey, Header, ImageError, ImageNonce, Limits, SealOptions, Wrap,
 };
-use testkit::users::{Person, cluster_identity, fresh_id, header_of, rights_request};
-use testkit::{TestCluster, picture};
+use testkit::users::{TestUser, cluster_identity, read_header, rights_request, unique_request_id};
+use testkit::{TestCluster, test_png};
 
 /// Length of a header's public part, and the byte range of the key ID within it.
-const PUBLIC_BYTES: usize = 93;
-const KEY_ID: std::ops::Range<usize> = 41..49;
+const PUBLIC_HEADER_LEN: usize = 93;
+const KEY_ID_RANGE: std::ops::Range<usize> = 41..49;
 
-struct World {
+struct Fixture {
     cluster: TestCluster,
-    alice: Person,
-    bob: Person,
-    mallory: Person,
+    alice: TestUser,
+    bob: TestUser,
+    mallory: TestUser,
     sealed: Vec<u8>,
     header: Vec<u8>,
 }
 
-impl World {
+impl Fixture {
     /// Starts a node on which Alice has sealed an image and granted Bob two views.
-    async fn new() -> World {
+    async fn new() -> Fixture {
         let cluster = TestCluster::single("").await;
-        let alice = Person::register(&cluster, "alice", 1).await;
-        let bob = Person::register(&cluster, "bob", 2).await;
-        let mallory = Person::register(&cluster, "mallory", 3).await;
-        let sealed = alice.seal(&cluster.url(1), &picture(1), "&to=bob%3D2").await.unwrap();
-        let header = header_of(&sealed);
-        World { cluster, alice, bob, mallory, sealed, header }
+        let alice = TestUser::register(&cluster, "alice", 1).await;
+        let bob = TestUser::register(&cluster, "bob", 2).await;
+        let mallory = TestUser::register(&cluster, "mallory", 3).await;
+        let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D2").await.unwrap();
+        let header = read_header(&sealed);
+        Fixture { cluster, alice, bob, mallory, sealed, header }
     }
 
     fn url(&self) -> String {
         self.cluster.url(1)
     }
 
-    async fn view(&self, who: &Person, header: &[u8]) -> Result<RightsAnswer, Problem> {
-        let asked = who.ask_json(route::RIGHTS, &rights_request(header, ImageAction::View), fresh_id());
-        who.send(&self.url(), &asked).await
+    async fn view(&self, user: &TestUser, header: &[u8]) -> Result<RightsResponse, Problem> {
+        let request =
+            user.sign_json_request(route::RIGHTS, &rights_request(header, ImageAction::View), unique_request_id());
+        user.send(&self.url(), &request).await
     }
 
     /// Returns Bob's remaining views.
-    async fn left(&self) -> u64 {
-        self.bob.look(&self.cluster, &self.header).await.unwrap().right.unwrap().left
+    async fn remaining_views(&self) -> u64 {
+        self.bob.query_rights(&self.cluster, &self.header).await.unwrap().right.unwrap().left
     }
 
-    async fn commit(&self) -> u64 {
-        self.cluster.status_of(1).await.commit
+    async fn commit_index(&self) -> u64 {
+        self.cluster.wait_for_status(1).await.commit
     }
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Problem>, code: ProblemCode, word: &str) {
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Problem>, code: ProblemCode, expected_detail: &str) {
     let problem = result.unwrap_err();
-    assert!(problem.code == code && problem.detail.contains(word), "{problem:?}");
+    assert!(problem.code == code && problem.detail.contains(expected_detail), "{problem:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_signs_for_somebody_else() {
-    let world = World::new().await;
-    let World { bob, mallory, .. } = &world;
-    let body = rights_request(&world.header, ImageAction::View);
+async fn impersonation_is_rejected() {
+    let fixture = Fixture::new().await;
+    let Fixture { bob, mallory, .. } = &fixture;
+    let body = rights_request(&fixture.header, ImageAction::View);
 
-    let in_bobs_name = Person { user: bob.user, ..mallory.clone() };
-    let asked = in_bobs_name.ask_json(route::RIGHTS, &body, fresh_id());
-    refused(mallory.send::<RightsAnswer>(&world.url(), &asked).await, ProblemCode::SignatureRefused, "replaced");
-    let mut asked = in_bobs_name.ask_json(route::RIGHTS, &body, fresh_id());
-    asked.authorization.key = bob.secret.public().id();
-    refused(mallory.send::<RightsAnswer>(&world.url(), &asked).await, ProblemCode::SignatureRefused, "does not fit");
+    let impersonator = TestUser { user: bob.user, ..mallory.clone() };
+    let request = impersonator.sign_json_request(route::RIGHTS, &body, unique_request_id());
+    assert_rejected(
+        mallory.send::<RightsResponse>(&fixture.url(), &request).await,
+        ProblemCode::SignatureRefused,
+        "replaced",
+    );
+    let mut request = impersonator.sign_json_request(route::RIGHTS, &body, unique_request_id());
+    request.authorization.key = bob.secret.public().id();
+    assert_rejected(
+        mallory.send::<RightsResponse>(&fixture.url(), &request).await,
+        ProblemCode::SignatureRefused,
+        "does not fit",
+    );
 
-    let stranger = Person { secret: UserSecret::from_bytes(&[9; 64]), ..mallory.clone() };
-    let stranger = Person { user: stranger.secret.public().user(), ..stranger };
-    refused(world.view(&stranger, &world.header).await, ProblemCode::SignatureRefused, "client register");
+    let unregistered = TestUser { secret: UserSecret::from_bytes(&[9; 64]), ..mallory.clone() };
+    let unregistered = TestUser { user: unregistered.secret.public().user(), ..unregistered };
+    assert_rejected(
+        fixture.view(&unregistered, &fixture.header).await,
+        ProblemCode::SignatureRefused,
+        "client register",
+    );
 
-    let unsigned = reqwest::Client::new().post(format!("{}{}", world.url(), route::RIGHTS));
+    let unsigned = reqwest::Client::new().post(format!("{}{}", fixture.url(), route::RIGHTS));
     let unsigned = unsigned.body(serde_json::to_vec(&body).unwrap()).send().await.unwrap();
     assert_eq!(unsigned.status(), 401);
 
-    refused(world.view(mallory, &world.header).await, ProblemCode::Denied, "no right");
-    assert_eq!(world.left().await, 2, "nothing was spent");
+    assert_rejected(fixture.view(mallory, &fixture.header).await, ProblemCode::Denied, "no right");
+    assert_eq!(fixture.remaining_views().await, 2, "no view should have been spent");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_signature_is_for_one_request_of_one_time() {
-    let world = World::new().await;
-    let World { bob, mallory, .. } = &world;
-    let body = rights_request(&world.header, ImageAction::View);
+async fn signature_is_bound_to_request_and_timestamp() {
+    let fixture = Fixture::new().await;
+    let Fixture { bob, mallory, .. } = &fixture;
+    let body = rights_request(&fixture.header, ImageAction::View);
 
     // A replayed request returns the cached response without spending another view. An eavesdropper cannot decrypt the
     // key in it.
-    let asked = bob.ask_json(route::RIGHTS, &body, fresh_id());
-    let first: RightsAnswer = bob.send(&world.url(), &asked).await.unwrap();
-    let again: RightsAnswer = mallory.send(&world.url(), &asked).await.unwrap();
-    assert_eq!((again.commit, again.right), (first.commit, first.right));
-    assert!(mallory.key_in(&again, asked.id).is_none());
-    assert_eq!(world.left().await, 1);
+    let request = bob.sign_json_request(route::RIGHTS, &body, unique_request_id());
+    let first: RightsResponse = bob.send(&fixture.url(), &request).await.unwrap();
+    let replayed: RightsResponse = mallory.send(&fixture.url(), &request).await.unwrap();
+    assert_eq!((replayed.commit, replayed.right), (first.commit, first.right));
+    assert!(mallory.extract_key(&replayed, request.id).is_none());
+    assert_eq!(fixture.remaining_views().await, 1);
 
     // A timestamp more than two minutes in the past or future is rejected, even though the request ID has a cached
     // response.
-    for at in [time::unix_millis() - SIGNED_WITHIN_MS - 1_000, time::unix_millis() + SIGNED_WITHIN_MS + 1_000] {
-        let old = bob.ask_at("POST", route::RIGHTS, serde_json::to_vec(&body).unwrap(), asked.id, at);
-        refused(bob.send::<RightsAnswer>(&world.url(), &old).await, ProblemCode::SignatureRefused, "clock");
-        let look = LookRequest { header: body.header.clone(), after: 0 };
-        let old = bob.ask_at("POST", route::LOOK, serde_json::to_vec(&look).unwrap(), asked.id, at);
-        refused(bob.send::<RightsAnswer>(&world.url(), &old).await, ProblemCode::SignatureRefused, "clock");
+    for timestamp in
+        [time::unix_millis() - MAX_SIGNATURE_SKEW_MS - 1_000, time::unix_millis() + MAX_SIGNATURE_SKEW_MS + 1_000]
+    {
+        let stale_request =
+            bob.sign_request_at("POST", route::RIGHTS, serde_json::to_vec(&body).unwrap(), request.id, timestamp);
+        assert_rejected(
+            bob.send::<RightsResponse>(&fixture.url(), &stale_request).await,
+            ProblemCode::SignatureRefused,
+            "clock",
+        );
+        let query = RightsInfoRequest { header: body.header.clone(), after: 0 };
+        let stale_request =
+            bob.sign_request_at("POST", route::RIGHTS_INFO, serde_json::to_vec(&query).unwrap(), request.id, timestamp);
+        assert_rejected(
+            bob.send::<RightsResponse>(&fixture.url(), &stale_request).await,
+            ProblemCode::SignatureRefused,
+            "clock",
+        );
     }
 
     // Changing the timestamp, request ID, body, path or cluster invalidates the signature.
-    let alter = async |change: &dyn Fn(&mut testkit::users::Asked)| {
-        let mut asked = bob.ask_json(route::RIGHTS, &body, fresh_id());
-        change(&mut asked);
-        refused(bob.send::<RightsAnswer>(&world.url(), &asked).await, ProblemCode::SignatureRefused, "sign");
+    let assert_tampering_rejected = async |tamper: &dyn Fn(&mut testkit::users::RawRequest)| {
+        let mut request = bob.sign_json_request(route::RIGHTS, &body, unique_request_id());
+        tamper(&mut request);
+        assert_rejected(
+            bob.send::<RightsResponse>(&fixture.url(), &request).await,
+            ProblemCode::SignatureRefused,
+            "sign",
+        );
     };
-    alter(&|asked| asked.authorization.at.0 += 1).await;
-    alter(&|asked| asked.id = fresh_id()).await;
-    alter(&|asked| asked.body.push(b' ')).await;
-    alter(&|asked| asked.path = route::LOOK.to_owned()).await;
-    alter(&|asked| asked.path.push_str("?x=y")).await;
-    let elsewhere = Person { cluster: ClusterId([7; 32]), ..bob.clone() };
-    refused(world.view(&elsewhere, &world.header).await, ProblemCode::SignatureRefused, "another cluster");
-    assert_eq!(world.left().await, 1);
+    assert_tampering_rejected(&|request| request.authorization.at.0 += 1).await;
+    assert_tampering_rejected(&|request| request.id = unique_request_id()).await;
+    assert_tampering_rejected(&|request| request.body.push(b' ')).await;
+    assert_tampering_rejected(&|request| request.path = route::RIGHTS_INFO.to_owned()).await;
+    assert_tampering_rejected(&|request| request.path.push_str("?x=y")).await;
+    let other_cluster_user = TestUser { cluster: ClusterId([7; 32]), ..bob.clone() };
+    assert_rejected(
+        fixture.view(&other_cluster_user, &fixture.header).await,
+        ProblemCode::SignatureRefused,
+        "another cluster",
+    );
+    assert_eq!(fixture.remaining_views().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_was_rotated_away_signs_nothing() {
-    let world = World::new().await;
-    let World { cluster, bob, .. } = &world;
-    let id = fresh_id();
-    let body = rights_request(&world.header, ImageAction::View);
-    let first: RightsAnswer = bob.until_decided(cluster, route::RIGHTS, &body, id).await.unwrap();
+async fn old_key_is_rejected_after_rotation() {
+    let fixture = Fixture::new().await;
+    let Fixture { cluster, bob, .. } = &fixture;
+    let id = unique_request_id();
+    let body = rights_request(&fixture.header, ImageAction::View);
+    let first: RightsResponse = bob.post_with_retries(cluster, route::RIGHTS, &body, id).await.unwrap();
     let secret = UserSecret::from_bytes(&[50; 64]);
-    let rotated: Result<UserChanged, Problem> =
-        bob.until_decided(cluster, route::KEYS, &Rotation { to: secret.public() }, fresh_id()).await;
+    let rotated: Result<UserChangeResponse, Problem> =
+        bob.post_with_retries(cluster, route::KEYS, &KeyRotation { to: secret.public() }, unique_request_id()).await;
     assert_eq!(rotated.unwrap().user, bob.user);
-    refused(world.view(bob, &world.header).await, ProblemCode::SignatureRefused, "replaced");
+    assert_rejected(fixture.view(bob, &fixture.header).await, ProblemCode::SignatureRefused, "replaced");
 
-    let renewed = Person { secret, ..bob.clone() };
-    let again: RightsAnswer = renewed.until_decided(cluster, route::RIGHTS, &body, id).await.unwrap();
-    assert_eq!((again.commit, again.right), (first.commit, first.right), "the same request, signed anew");
-    assert!(renewed.key_in(&again, id).is_some(), "its answer is sealed to the new key");
-    assert!(bob.key_in(&again, id).is_none(), "and to no other");
+    let rotated_bob = TestUser { secret, ..bob.clone() };
+    let replayed: RightsResponse = rotated_bob.post_with_retries(cluster, route::RIGHTS, &body, id).await.unwrap();
+    assert_eq!(
+        (replayed.commit, replayed.right),
+        (first.commit, first.right),
+        "a re-signed retry should return the cached result"
+    );
+    assert!(rotated_bob.extract_key(&replayed, id).is_some(), "the response should be sealed to the new key");
+    assert!(bob.extract_key(&replayed, id).is_none(), "the old key must not unseal the response");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_header_is_believed_whole_or_not_at_all() {
-    let world = World::new().await;
-    let before = world.commit().await;
-    for byte in 0..world.header.len() {
-        let mut altered = world.header.clone();
-        altered[byte] ^= 1;
-        let problem = world.view(&world.bob, &altered).await.unwrap_err();
+async fn tampered_header_is_rejected() {
+    let fixture = Fixture::new().await;
+    let commit_before = fixture.commit_index().await;
+    for byte in 0..fixture.header.len() {
+        let mut corrupted = fixture.header.clone();
+        corrupted[byte] ^= 1;
+        let problem = fixture.view(&fixture.bob, &corrupted).await.unwrap_err();
         let codes = [ProblemCode::BadImage, ProblemCode::WrongCluster, ProblemCode::TooLarge, ProblemCode::Denied];
         assert!(codes.contains(&problem.code), "byte {byte}: {problem:?}");
     }
-    for header in [&world.header[..world.header.len() - 1], &[&world.header[..], b"x"].concat(), b"", b"IMGCLOUD"] {
-        assert!(world.view(&world.bob, header).await.is_err());
+    for header in [&fixture.header[..fixture.header.len() - 1], &[&fixture.header[..], b"x"].concat(), b"", b"IMGCLOUD"]
+    {
+        assert!(fixture.view(&fixture.bob, header).await.is_err());
     }
     // Combine the public part of Alice's header with Mallory's wrap, and vice versa.
-    let hers = world.mallory.seal(&world.url(), &picture(1), "").await.unwrap();
-    let hers = header_of(&hers);
-    for (public, wrap) in [(&world.header, &hers), (&hers, &world.header)] {
-        let mixed = [&public[..PUBLIC_BYTES], &wrap[PUBLIC_BYTES..]].concat();
-        refused(world.view(&world.mallory, &mixed).await, ProblemCode::BadImage, "header");
+    let mallory_image = fixture.mallory.seal(&fixture.url(), &test_png(1), "").await.unwrap();
+    let mallory_header = read_header(&mallory_image);
+    for (public, wrap) in [(&fixture.header, &mallory_header), (&mallory_header, &fixture.header)] {
+        let spliced = [&public[..PUBLIC_HEADER_LEN], &wrap[PUBLIC_HEADER_LEN..]].concat();
+        assert_rejected(fixture.view(&fixture.mallory, &spliced).await, ProblemCode::BadImage, "header");
     }
-    assert_eq!(world.left().await, 2);
-    assert!(world.commit().await <= before + 1, "nothing of it came into the log");
+    assert_eq!(fixture.remaining_views().await, 2);
+    assert!(fixture.commit_index().await <= commit_before + 1, "rejected requests must not be appended to the log");
 }
 
 /// Anyone can forge any number of headers without the cluster key, so they must not create ledger state.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minted_header_leaves_nothing_in_the_ledger() {
-    let world = World::new().await;
-    let identity = cluster_identity(&world.cluster).await;
-    let before = world.commit().await;
-    for number in 0..50 {
-        let terms = Terms { owner: Some(world.mallory.user), rights: BTreeMap::new(), ..Terms::default() };
+async fn forged_header_does_not_reach_ledger() {
+    let fixture = Fixture::new().await;
+    let identity = cluster_identity(&fixture.cluster).await;
+    let commit_before = fixture.commit_index().await;
+    for seed in 0..50 {
+        let terms =
+            AccessTerms { owner: Some(fixture.mallory.user), rights: BTreeMap::new(), ..AccessTerms::default() };
         let wrap = Wrap { data_key: DataKey([1; 32]), terms, media_type: "image/png".into(), name: "x".into() };
-        let (key, nonce) = (ClusterKey::new([number; 32]), ImageNonce([number; 32]));
-        let minted = Header::create(&wrap, &key, identity.cluster_id, nonce, 100, &Limits::default()).unwrap();
-        let mut minted = minted.as_bytes().to_vec();
-        minted[KEY_ID].copy_from_slice(&world.header[KEY_ID]);
-        refused(world.view(&world.mallory, &minted).await, ProblemCode::BadImage, "header");
+        let (key, nonce) = (ClusterKey::new([seed; 32]), ImageNonce([seed; 32]));
+        let forged = Header::create(&wrap, &key, identity.cluster_id, nonce, 100, &Limits::default()).unwrap();
+        let mut forged = forged.as_bytes().to_vec();
+        forged[KEY_ID_RANGE].copy_from_slice(&fixture.header[KEY_ID_RANGE]);
+        assert_rejected(fixture.view(&fixture.mallory, &forged).await, ProblemCode::BadImage, "header");
     }
-    assert!(world.commit().await <= before + 1, "nothing of it came into the log");
+    assert!(fixture.commit_index().await <= commit_before + 1, "rejected requests must not be appended to the log");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_of_another_cluster_and_one_without_owner_stay_shut() {
-    let (world, other) = (World::new().await, World::new().await);
-    refused(world.view(&world.bob, &other.header).await, ProblemCode::WrongCluster, "belongs to the cluster");
-    let unowned = reqwest::Client::new().post(format!("{}/api/v1/images/seal", world.url())).body(picture(1));
+async fn foreign_and_ownerless_images_cannot_be_viewed() {
+    let (fixture, other) = (Fixture::new().await, Fixture::new().await);
+    assert_rejected(
+        fixture.view(&fixture.bob, &other.header).await,
+        ProblemCode::WrongCluster,
+        "belongs to the cluster",
+    );
+    let unowned = reqwest::Client::new().post(format!("{}/api/v1/images/seal", fixture.url())).body(test_png(1));
     let unowned = unowned.send().await.unwrap().bytes().await.unwrap();
-    refused(world.view(&world.bob, &header_of(&unowned)).await, ProblemCode::Denied, "no owner");
+    assert_rejected(fixture.view(&fixture.bob, &read_header(&unowned)).await, ProblemCode::Denied, "no owner");
 }
 
 /// The key released to Bob unseals only the image it was released for.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrap_that_is_moved_to_another_payload_opens_nothing() {
-    let world = World::new().await;
-    let id = fresh_id();
-    let answer = world.bob.act(&world.cluster, &world.header, ImageAction::View, id).await.unwrap();
-    let key = DataKey(world.bob.key_in(&answer, id).unwrap().data_key);
-    let (limits, original) = (Limits::default(), picture(1));
-    assert_eq!(image_cloud_image::unseal_with(&world.sealed, &key, &limits).unwrap(), original);
-    let header = Header::read(&world.header, &limits).unwrap();
-    let moved = image_cloud_image::seal_under(
+async fn wrap_cannot_be_reused_for_another_payload() {
+    let fixture = Fixture::new().await;
+    let id = unique_request_id();
+    let response = fixture.bob.send_action(&fixture.cluster, &fixture.header, ImageAction::View, id).await.unwrap();
+    let key = DataKey(fixture.bob.extract_key(&response, id).unwrap().data_key);
+    let (limits, original) = (Limits::default(), test_png(1));
+    assert_eq!(image_cloud_image::unseal_with_data_key(&fixture.sealed, &key, &limits).unwrap(), original);
+    let header = Header::read(&fixture.header, &limits).unwrap();
+    let other_payload = image_cloud_image::seal_with_header(
         &original,
         &header,
         &DataKey([5; 32]),
         &SealOptions::default(),
         &limits,
-        &mut Scratch::default(),
+        &mut BufferPool::default(),
     )
     .unwrap();
-    let opened = image_cloud_image::unseal_with(&moved, &key, &limits);
-    assert_eq!(opened, Err(ImageError::Tampered { part: "payload" }));
+    let result = image_cloud_image::unseal_with_data_key(&other_payload, &key, &limits);
+    assert_eq!(result, Err(ImageError::Tampered { part: "payload" }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn senseless_rights_and_names_are_refused_by_name() {
-    let world = World::new().await;
-    let World { alice, .. } = &world;
+async fn invalid_rights_and_user_names_are_rejected() {
+    let fixture = Fixture::new().await;
+    let Fixture { alice, .. } = &fixture;
     let seal = async |query: &str| {
-        let asked = alice.ask("POST", &format!("/api/v1/images/seal?name=a.png{query}"), picture(1), fresh_id());
-        alice.send_for_bytes(&world.url(), &asked).await
+        let request = alice.sign_request(
+            "POST",
+            &format!("/api/v1/images/seal?name=a.png{query}"),
+            test_png(1),
+            unique_request_id(),
+        );
+        alice.send_for_bytes(&fixture.url(), &request).await
     };
-    refused(seal("&to=bob%3D18446744073709551615").await, ProblemCode::BadRequest, "needs 1 to 1000000 views");
-    refused(seal("&to=bob%3D0").await, ProblemCode::BadRequest, "needs 1 to 1000000 views");
-    refused(seal("&to=eve%3D1").await, ProblemCode::NotFound, "client register eve");
-    let many: Vec<String> = (0..65).map(|number| format!("user{number}%3D1")).collect();
-    refused(seal(&format!("&to={}", many.join(","))).await, ProblemCode::BadRequest, "at most 64");
-    for views in [u64::MAX, MOST_VIEWS] {
-        let grant = ImageAction::Grant { user: world.bob.user, views };
-        let asked = alice.ask_json(route::RIGHTS, &rights_request(&world.header, grant), fresh_id());
-        refused(alice.send::<RightsAnswer>(&world.url(), &asked).await, ProblemCode::Conflict, "views");
+    assert_rejected(seal("&to=bob%3D18446744073709551615").await, ProblemCode::BadRequest, "needs 1 to 1000000 views");
+    assert_rejected(seal("&to=bob%3D0").await, ProblemCode::BadRequest, "needs 1 to 1000000 views");
+    assert_rejected(seal("&to=eve%3D1").await, ProblemCode::NotFound, "client register eve");
+    let recipients: Vec<String> = (0..65).map(|index| format!("user{index}%3D1")).collect();
+    assert_rejected(seal(&format!("&to={}", recipients.join(","))).await, ProblemCode::BadRequest, "at most 64");
+    for views in [u64::MAX, MAX_VIEWS] {
+        let grant = ImageAction::Grant { user: fixture.bob.user, views };
+        let request =
+            alice.sign_json_request(route::RIGHTS, &rights_request(&fixture.header, grant), unique_request_id());
+        assert_rejected(alice.send::<RightsResponse>(&fixture.url(), &request).await, ProblemCode::Conflict, "views");
     }
     for name in ["a\u{7}b", "a b", "", "\u{202e}ecila"] {
         let secret = UserSecret::from_bytes(&[60; 64]);
-        let person = Person { user: secret.public().user(), secret, ..alice.clone() };
-        let body = Registration { name: name.to_owned(), keys: person.secret.public(), invitation: None };
-        let asked = person.ask_json(route::USERS, &body, fresh_id());
-        refused(person.send::<UserChanged>(&world.url(), &asked).await, ProblemCode::BadRequest, "name");
+        let user = TestUser { user: secret.public().user(), secret, ..alice.clone() };
+        let body = Registration { name: name.to_owned(), keys: user.secret.public(), invitation: None };
+        let request = user.sign_json_request(route::USERS, &body, unique_request_id());
+        assert_rejected(
+            user.send::<UserChangeResponse>(&fixture.url(), &request).await,
+            ProblemCode::BadRequest,
+            "name",
+        );
     }
-    let taken = Registration { name: "ALICE".into(), keys: world.bob.secret.public(), invitation: None };
-    let asked = world.bob.ask_json(route::USERS, &taken, fresh_id());
-    assert_eq!(world.bob.send::<UserChanged>(&world.url(), &asked).await.unwrap_err().code, ProblemCode::Conflict);
+    let duplicate = Registration { name: "ALICE".into(), keys: fixture.bob.secret.public(), invitation: None };
+    let request = fixture.bob.sign_json_request(route::USERS, &duplicate, unique_request_id());
+    assert_eq!(
+        fixture.bob.send::<UserChangeResponse>(&fixture.url(), &request).await.unwrap_err().code,
+        ProblemCode::Conflict
+    );
 }
 
 /// When a client seals locally, the node generates the header's nonce. The client cannot supply one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_seals_by_itself_chooses_no_nonce() {
-    let world = World::new().await;
-    let World { alice, .. } = &world;
-    let identity = cluster_identity(&world.cluster).await;
-    let id = fresh_id();
-    let purpose = SealedFor::LocalSeal { cluster: alice.cluster, user: alice.user, id };
+async fn client_cannot_choose_nonce_when_sealing_locally() {
+    let fixture = Fixture::new().await;
+    let Fixture { alice, .. } = &fixture;
+    let identity = cluster_identity(&fixture.cluster).await;
+    let id = unique_request_id();
+    let purpose = SealContext::LocalSeal { cluster: alice.cluster, user: alice.user, id };
     let data_key = identity::seal(&[8; 32], &identity.public_key, &purpose).unwrap();
     let data_key = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, data_key);
     let (media_type, name) = ("image/png".to_owned(), "local.png".to_owned());
-    let rights = BTreeMap::from([(world.bob.user, 1)]);
-    let original = picture(2);
+    let rights = BTreeMap::from([(fixture.bob.user, 1)]);
+    let original = test_png(2);
     let payload_bytes = original.len() as u64;
     let body =
         HeaderRequest { payload_bytes, media_type, name, rights, expires: None, leases_returnable: false, data_key };
 
     let mut with_nonce = serde_json::to_value(&body).unwrap();
     with_nonce["image_nonce"] = "00".repeat(32).into();
-    let asked = alice.ask_json(route::HEADER, &with_nonce, id);
-    refused(alice.send::<HeaderAnswer>(&world.url(), &asked).await, ProblemCode::BadRequest, "image_nonce");
+    let request = alice.sign_json_request(route::HEADER, &with_nonce, id);
+    assert_rejected(
+        alice.send::<HeaderResponse>(&fixture.url(), &request).await,
+        ProblemCode::BadRequest,
+        "image_nonce",
+    );
 
-    let headers = async || {
-        let answer: HeaderAnswer = alice.send(&world.url(), &alice.ask_json(route::HEADER, &body, id)).await.unwrap();
-        base64::Engine::decode(&base64::prelude::BASE64_STANDARD, answer.header).unwrap()
+    let request_header = async || {
+        let response: HeaderResponse =
+            alice.send(&fixture.url(), &alice.sign_json_request(route::HEADER, &body, id)).await.unwrap();
+        base64::Engine::decode(&base64::prelude::BASE64_STANDARD, response.header).unwrap()
     };
-    let (header, again) = (headers().await, headers().await);
+    let (header, second_header) = (request_header().await, request_header().await);
     let limits = Limits::default();
     let nonce = |header: &[u8]| Header::read(header, &limits).unwrap().public.image_nonce;
-    assert_ne!(nonce(&header), nonce(&again), "drawn anew for every wrap");
+    assert_ne!(nonce(&header), nonce(&second_header), "each wrap should have a fresh nonce");
     let header = Header::read(&header, &limits).unwrap();
     let key = DataKey([8; 32]);
-    let sealed = image_cloud_image::seal_under(
+    let sealed = image_cloud_image::seal_with_header(
         &original,
         &header,
         &key,
         &SealOptions::default(),
         &limits,
-        &mut Scratch::default(),
+        &mut BufferPool::default(),
     )
     .unwrap();
-    assert_eq!(world.bob.view(&world.cluster, &sealed).await.unwrap(), original);
+    assert_eq!(fixture.bob.view(&fixture.cluster, &sealed).await.unwrap(), original);
 
-    let another = fresh_id();
-    let asked = alice.ask_json(route::HEADER, &body, another);
-    refused(alice.send::<HeaderAnswer>(&world.url(), &asked).await, ProblemCode::BadRequest, "does not open");
+    let other_id = unique_request_id();
+    let request = alice.sign_json_request(route::HEADER, &body, other_id);
+    assert_rejected(
+        alice.send::<HeaderResponse>(&fixture.url(), &request).await,
+        ProblemCode::BadRequest,
+        "does not open",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_of_another_site_spends_nothing() {
-    let world = World::new().await;
-    let body = rights_request(&world.header, ImageAction::View);
-    let mut asked = world.bob.ask_json(route::RIGHTS, &body, fresh_id());
-    asked.headers.push(("origin", "https://example.org".to_owned()));
-    refused(world.bob.send::<RightsAnswer>(&world.url(), &asked).await, ProblemCode::Forbidden, "pages of");
-    assert_eq!(world.left().await, 2);
+async fn cross_origin_request_spends_no_view() {
+    let fixture = Fixture::new().await;
+    let body = rights_request(&fixture.header, ImageAction::View);
+    let mut request = fixture.bob.sign_json_request(route::RIGHTS, &body, unique_request_id());
+    request.headers.push(("origin", "https://example.org".to_owned()));
+    assert_rejected(
+        fixture.bob.send::<RightsResponse>(&fixture.url(), &request).await,
+        ProblemCode::Forbidden,
+        "pages of",
+    );
+    assert_eq!(fixture.remaining_views().await, 2);
 }

@@ -7,27 +7,27 @@ use std::process::{Child, Command, Output};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use testkit::demo::{Place, report_schema, told, wait_for};
-use testkit::schema::fault;
+use testkit::demo::{DemoSandbox, combined_output, report_schema, wait_for};
+use testkit::schema::find_violation;
 
 /// A demo process that is killed on drop.
-struct Running(Option<Child>);
+struct DemoProcess(Option<Child>);
 
-impl Running {
-    fn start(command: &mut Command) -> Running {
-        Running(Some(command.spawn().unwrap()))
+impl DemoProcess {
+    fn start(command: &mut Command) -> DemoProcess {
+        DemoProcess(Some(command.spawn().unwrap()))
     }
 
     fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(self.0.as_ref().unwrap()), signal).unwrap();
     }
 
-    fn output(mut self) -> Output {
+    fn wait_with_output(mut self) -> Output {
         self.0.take().unwrap().wait_with_output().unwrap()
     }
 }
 
-impl Drop for Running {
+impl Drop for DemoProcess {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
             let _ = child.kill();
@@ -37,20 +37,23 @@ impl Drop for Running {
 }
 
 #[test]
-fn a_run_answers_everything_reports_in_the_form_of_the_schema_and_leaves_nothing_behind() {
-    let place = Place::new();
-    let more = ["--clients", "8", "--requests", "30", "--op", "mix", "--threshold", "success_rate>=1"];
-    let output = place.demo(&more).output().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{}", told(&output));
+fn run_succeeds_writes_valid_report_and_cleans_up() {
+    let sandbox = DemoSandbox::new();
+    let args = ["--clients", "8", "--requests", "30", "--op", "mix", "--threshold", "success_rate>=1"];
+    let output = sandbox.demo_command(&args).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.starts_with("seed 7 "), "the seed is printed first: {text}");
+    assert!(text.starts_with("seed 7 "), "the seed should be printed first: {text}");
     for line in ["Total requests                   240", "Successful requests              240", "[COORDINATOR]"] {
-        assert!(text.contains(line), "{line:?} is missing in\n{text}");
+        assert!(text.contains(line), "{line:?} not found in\n{text}");
     }
-    assert!(fs::read_to_string(place.out().join("report.txt")).unwrap() == text, "report.txt is what was printed");
+    assert!(
+        fs::read_to_string(sandbox.output_dir().join("report.txt")).unwrap() == text,
+        "report.txt should match stdout"
+    );
 
-    let report = place.report();
-    assert_eq!(fault(&report_schema(), &report), None);
+    let report = sandbox.report();
+    assert_eq!(find_violation(&report_schema(), &report), None);
 
     assert_eq!(report["metrics"]["success_rate"], 1.0);
     assert_eq!(report["verification"]["checked"], 240);
@@ -58,199 +61,211 @@ fn a_run_answers_everything_reports_in_the_form_of_the_schema_and_leaves_nothing
     assert_eq!(report["failures"][0]["was_coordinator"], true);
     assert!(
         report["failures"][0]["recovery"].is_object(),
-        "the run waits for the last recovery: {}",
+        "the run should wait for the last recovery: {}",
         report["failures"]
     );
     assert!(report["elections"].as_array().unwrap().len() >= 2, "{}", report["elections"]);
     assert_eq!(report["story"][0], "All 240 requests were answered correctly.");
-    let during = &report["periods"][1];
-    assert_eq!(during["failed"], report["failures"][0]["node"]);
+    let failure_period = &report["periods"][1];
+    assert_eq!(failure_period["failed"], report["failures"][0]["node"]);
     // On a loaded machine, a write may finish after the failure ends and be counted in the next period.
     let periods = report["periods"].as_array().unwrap();
     assert!(periods.iter().any(|period| period["writes"]["done"].as_u64() > Some(0)), "{periods:?}");
     for name in ["report.html", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl", "node-1.log"] {
-        assert!(fs::metadata(place.out().join(name)).unwrap().len() > 0, "{name}");
+        assert!(fs::metadata(sandbox.output_dir().join(name)).unwrap().len() > 0, "{name}");
     }
-    place.assert_nothing_is_left();
+    sandbox.assert_cleaned_up();
 }
 
 fn compare(before: &Path, after: &Path) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_demo")).arg("compare").args([before, after]).output().unwrap();
-    (output.status.code(), told(&output))
+    (output.status.code(), combined_output(&output))
 }
 
 #[test]
-fn two_runs_are_compared_and_what_is_no_run_is_named() {
-    let place = tempfile::tempdir().unwrap();
-    let record = |name: &str, clients: u32, per_s: f64| {
+fn compare_reports_differences_and_rejects_invalid_runs() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let write_report = |name: &str, clients: u32, throughput: f64| {
         let latency = serde_json::json!({"p50": 20.0, "p99": 90.0});
-        let second = serde_json::json!({"completed": per_s, "p50": 20.0, "p99": 90.0});
+        let sample = serde_json::json!({"completed": throughput, "p50": 20.0, "p99": 90.0});
         let report = serde_json::json!({
             "schema_version": 1, "tool": {"profile": "release build"}, "host": {"cores": 2}, "run": {"id": name, "clients": clients},
-            "metrics": {"success_rate": 1.0, "requests_per_sec": per_s, "latency_ms": latency}, "totals": {"requests": 1000},
-            "by_operation": {"seal": {"latency_ms": latency}}, "timeline": vec![second; 20]
+            "metrics": {"success_rate": 1.0, "requests_per_sec": throughput, "latency_ms": latency}, "totals": {"requests": 1000},
+            "by_operation": {"seal": {"latency_ms": latency}}, "timeline": vec![sample; 20]
         });
-        let directory = place.path().join(name);
+        let directory = temp_dir.path().join(name);
         fs::create_dir(&directory).unwrap();
         fs::write(directory.join("report.json"), report.to_string()).unwrap();
         directory
     };
-    let (before, after) = (record("before", 50, 100.0), record("after", 40, 120.0));
+    let (before, after) = (write_report("before", 50, 100.0), write_report("after", 40, 120.0));
     let (code, text) = compare(&before, &after);
-    let told = ["+20.0 %   beyond noise", "the same", "Not the same conditions: clients 50 and 40"];
-    assert!(code == Some(0) && told.iter().all(|told| text.contains(told)), "{code:?} {text}");
+    let expected = ["+20.0 %   beyond noise", "the same", "Not the same conditions: clients 50 and 40"];
+    assert!(code == Some(0) && expected.iter().all(|substring| text.contains(substring)), "{code:?} {text}");
 
-    let (code, text) = compare(&before, &place.path().join("nowhere"));
+    let (code, text) = compare(&before, &temp_dir.path().join("nowhere"));
     assert!(code == Some(3) && text.contains("nowhere has no recorded run"), "{code:?} {text}");
     let file = after.join("report.json");
     let report = fs::read_to_string(&file).unwrap();
-    for (damaged, reason) in [
+    for (contents, reason) in [
         (report[..report.len() / 2].to_owned(), "is damaged"),
         (report.replace("\"schema_version\":1", "\"schema_version\":9"), "has the format 9"),
     ] {
-        fs::write(&file, damaged).unwrap();
+        fs::write(&file, contents).unwrap();
         let (code, text) = compare(&before, &after);
         assert!(code == Some(6) && text.contains(reason) && text.contains("after/report.json"), "{code:?} {text}");
     }
 }
 
 #[test]
-fn a_tour_that_is_killed_or_interrupted_leaves_no_node_no_key_and_no_directory() {
+fn killed_or_interrupted_tour_cleans_up() {
     for (signal, code) in [(Signal::INT, Some(130)), (Signal::KILL, None)] {
-        let place = Place::new();
-        let tour = Running::start(&mut place.tour());
-        wait_for("nodes start", || place.nodes() > 0);
+        let sandbox = DemoSandbox::new();
+        let tour = DemoProcess::start(&mut sandbox.tour_command());
+        wait_for("nodes start", || sandbox.count_node_processes() > 0);
         tour.signal(signal);
-        let output = tour.output();
-        assert_eq!(output.status.code(), code, "{}", told(&output));
-        place.assert_nothing_is_left();
+        let output = tour.wait_with_output();
+        assert_eq!(output.status.code(), code, "{}", combined_output(&output));
+        sandbox.assert_cleaned_up();
     }
 }
 
 #[test]
-fn a_fault_is_found() {
+fn schema_validator_detects_violations() {
     let schema = serde_json::json!({"$ref": "#/$defs/metrics", "$defs": report_schema()["$defs"]});
-    let right = serde_json::json!({"success_rate": 1, "requests_per_sec": 2.5, "latency_ms": null});
-    assert_eq!(fault(&schema, &right), None);
+    let valid = serde_json::json!({"success_rate": 1, "requests_per_sec": 2.5, "latency_ms": null});
+    assert_eq!(find_violation(&schema, &valid), None);
     for (key, value) in [("success_rate", Value::from(1.5)), ("latency_ms", Value::from(3)), ("more", Value::from(1))] {
-        let mut wrong = right.clone();
-        wrong[key] = value;
-        assert!(fault(&schema, &wrong).is_some(), "{key}");
+        let mut invalid = valid.clone();
+        invalid[key] = value;
+        assert!(find_violation(&schema, &invalid).is_some(), "{key}");
     }
-    assert!(fault(&schema, &serde_json::json!({"success_rate": 1})).is_some());
+    assert!(find_violation(&schema, &serde_json::json!({"success_rate": 1})).is_some());
 }
 
 #[test]
-fn a_missed_threshold_exits_with_99_and_keeps_the_report() {
-    let place = Place::new();
-    let more =
+fn failed_threshold_exits_99_and_writes_report() {
+    let sandbox = DemoSandbox::new();
+    let args =
         ["--clients", "2", "--requests", "3", "--failures", "none", "--verify", "2", "--threshold", "max<0.001ms"];
-    let output = place.demo(&more).output().unwrap();
-    assert_eq!(output.status.code(), Some(99), "{}", told(&output));
-    let report = place.report();
+    let output = sandbox.demo_command(&args).output().unwrap();
+    assert_eq!(output.status.code(), Some(99), "{}", combined_output(&output));
+    let report = sandbox.report();
     assert_eq!((&report["thresholds"][0]["ok"], &report["verification"]["checked"]), (&false.into(), &2.into()));
-    place.assert_nothing_is_left();
+    sandbox.assert_cleaned_up();
 }
 
 #[test]
-fn ctrl_c_during_the_load_ends_with_130_and_a_partial_report() {
-    let place = Place::new();
-    let demo = Running::start(&mut place.demo(&["--failures", "none", "--requests", "100000", "--op", "label"]));
-    wait_for("nodes start", || place.nodes() == 3);
-    let log = place.out().join("node-1.log");
-    wait_for("the load begins", || {
+fn sigint_during_load_exits_130_with_partial_report() {
+    let sandbox = DemoSandbox::new();
+    let demo =
+        DemoProcess::start(&mut sandbox.demo_command(&["--failures", "none", "--requests", "100000", "--op", "label"]));
+    wait_for("nodes start", || sandbox.count_node_processes() == 3);
+    let log = sandbox.output_dir().join("node-1.log");
+    wait_for("the load starts", || {
         let text = fs::read_to_string(&log).unwrap_or_default();
         text.contains("Active")
     });
     demo.signal(Signal::INT);
-    let output = demo.output();
+    let output = demo.wait_with_output();
     // If SIGINT arrives between the first election and the first request, no report is written.
-    assert_eq!(output.status.code(), Some(130), "{}", told(&output));
-    if place.out().join("report.json").exists() {
-        assert_eq!(place.report()["run"]["partial"], true);
+    assert_eq!(output.status.code(), Some(130), "{}", combined_output(&output));
+    if sandbox.output_dir().join("report.json").exists() {
+        assert_eq!(sandbox.report()["run"]["partial"], true);
     }
-    place.assert_nothing_is_left();
+    sandbox.assert_cleaned_up();
 }
 
 #[test]
-fn a_demo_that_is_killed_leaves_no_node_and_no_directory() {
-    let place = Place::new();
-    let demo = Running::start(&mut place.demo(&["--failures", "none"]));
-    wait_for("nodes start", || place.nodes() == 3);
+fn killed_demo_cleans_up() {
+    let sandbox = DemoSandbox::new();
+    let demo = DemoProcess::start(&mut sandbox.demo_command(&["--failures", "none"]));
+    wait_for("nodes start", || sandbox.count_node_processes() == 3);
     demo.signal(Signal::KILL);
-    assert!(!demo.output().status.success());
-    place.assert_nothing_is_left();
+    assert!(!demo.wait_with_output().status.success());
+    sandbox.assert_cleaned_up();
 }
 
 #[test]
-fn a_second_demo_attaches_to_the_cluster_that_the_first_one_keeps() {
-    let (first_place, second_place) = (Place::new(), Place::new());
-    let more = ["--clients", "2", "--requests", "2", "--failures", "none", "--keep-running"];
-    let first = Running::start(&mut first_place.demo(&more));
-    wait_for("the first report is written", || first_place.out().join("events.jsonl").exists());
-    let report = first_place.report();
+fn demo_attaches_to_running_cluster() {
+    let (first_sandbox, second_sandbox) = (DemoSandbox::new(), DemoSandbox::new());
+    let args = ["--clients", "2", "--requests", "2", "--failures", "none", "--keep-running"];
+    let first_demo = DemoProcess::start(&mut first_sandbox.demo_command(&args));
+    wait_for("the first report is written", || first_sandbox.output_dir().join("events.jsonl").exists());
+    let report = first_sandbox.report();
     let addresses: Vec<&str> =
         report["nodes"].as_array().unwrap().iter().map(|node| node["address"].as_str().unwrap()).collect();
 
     let attach = addresses.join(",");
-    let more = ["--attach", &attach, "--clients", "3", "--requests", "5", "--op", "label"];
-    let output = second_place.demo(&more).output().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{}", told(&output));
-    let second = second_place.report();
-    assert_eq!(second["totals"]["successful"], 15);
-    assert_eq!(second["run"]["failures"], "none", "an attached cluster is never failed unasked");
+    let args = ["--attach", &attach, "--clients", "3", "--requests", "5", "--op", "label"];
+    let output = second_sandbox.demo_command(&args).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    let second_report = second_sandbox.report();
+    assert_eq!(second_report["totals"]["successful"], 15);
+    assert_eq!(
+        second_report["run"]["failures"], "none",
+        "failures must not be injected into an attached cluster by default"
+    );
     let repeats: u64 =
-        second["nodes"].as_array().unwrap().iter().map(|node| node["repeats_answered"].as_u64().unwrap()).sum();
-    let retries = second["attempts"]["retries"].as_u64().unwrap();
-    assert!(repeats <= retries, "one seed in two runs must not meet the cache of request ids: {repeats} of {retries}");
+        second_report["nodes"].as_array().unwrap().iter().map(|node| node["repeats_answered"].as_u64().unwrap()).sum();
+    let retries = second_report["attempts"]["retries"].as_u64().unwrap();
+    assert!(
+        repeats <= retries,
+        "runs with the same seed must not reuse request IDs: {repeats} cache hits, {retries} retries"
+    );
 
     // Reports are meant to be shared, so they must not contain cluster secrets.
-    let secrets = first_place.secrets();
-    for out in [first_place.out(), second_place.out()] {
+    let secrets = first_sandbox.secrets();
+    for out in [first_sandbox.output_dir(), second_sandbox.output_dir()] {
         for file in fs::read_dir(out).unwrap() {
             let path = file.unwrap().path();
             let bytes = fs::read(&path).unwrap();
-            let found =
+            let has_secret =
                 secrets.iter().any(|secret| bytes.windows(secret.len()).any(|window| window == secret.as_bytes()));
-            assert!(!found, "a secret is in {}", path.display());
+            assert!(!has_secret, "secret leaked into {}", path.display());
         }
     }
 
-    first.signal(Signal::INT);
-    let output = first.output();
-    assert_eq!(output.status.code(), Some(0), "Ctrl-C after the report is the normal end: {}", told(&output));
-    first_place.assert_nothing_is_left();
+    first_demo.signal(Signal::INT);
+    let output = first_demo.wait_with_output();
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "Ctrl-C after the report should exit successfully: {}",
+        combined_output(&output)
+    );
+    first_sandbox.assert_cleaned_up();
 }
 
 #[test]
-fn what_cannot_work_is_told_on_one_line_with_its_exit_code() {
-    let table: [(&[&str], i32, &str); 5] = [
+fn invalid_arguments_are_usage_errors() {
+    let cases: [(&[&str], i32, &str); 5] = [
         (&["--threshold", "p95<250"], 2, "\"250\" is not a duration"),
         (&["--attach", "127.0.0.1:9", "--cluster-key", "no/such.key"], 2, "--cluster-key"),
         (&["--images", "no/such/directory"], 2, "--images no/such/directory"),
         (&["--rate", "0"], 2, "--rate 0"),
         (&["--keep-running", "--exit"], 2, "--exit"),
     ];
-    for (arguments, code, reason) in table {
-        let place = Place::new();
-        let output = place.demo(arguments).output().unwrap();
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", told(&output));
+    for (arguments, code, reason) in cases {
+        let sandbox = DemoSandbox::new();
+        let output = sandbox.demo_command(arguments).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", combined_output(&output));
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(error.contains(reason) && !error.contains("panicked"), "{arguments:?}: {error}");
-        place.assert_nothing_is_left();
+        sandbox.assert_cleaned_up();
     }
 }
 
 /// The schema exists at its documented path and requires the stable metric fields.
 #[test]
-fn the_schema_promises_the_stable_block() {
+fn schema_requires_stable_metrics() {
     assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/report.schema.json").exists());
     let schema: Value = serde_json::from_str(include_str!("../../docs/report.schema.json")).unwrap();
-    let required = |pointer: &str| {
+    let required_fields = |pointer: &str| {
         let mut names: Vec<String> = serde_json::from_value(schema.pointer(pointer).unwrap().clone()).unwrap();
         names.sort();
         names.join(" ")
     };
-    assert_eq!(required("/$defs/metrics/required"), "latency_ms requests_per_sec success_rate");
-    assert_eq!(required("/$defs/latency_ms/required"), "max mean min p50 p90 p95 p99 p999");
+    assert_eq!(required_fields("/$defs/metrics/required"), "latency_ms requests_per_sec success_rate");
+    assert_eq!(required_fields("/$defs/latency_ms/required"), "max mean min p50 p90 p95 p99 p999");
 }

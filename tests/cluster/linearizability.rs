@@ -2,9 +2,9 @@
 //! runs.
 
 use image_cloud_base::time::unix_millis;
-use testkit::{from_environment, linearizability};
+use testkit::{env_or, linearizability};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_short_history_under_faults_is_linearizable() {
-    linearizability::run(from_environment("SEED", unix_millis()), 3, 10, 400).await;
+async fn short_history_under_faults_is_linearizable() {
+    linearizability::run(env_or("SEED", unix_millis()), 3, 10, 400).await;
 }

@@ -1,6 +1,6 @@
 //! Fault tests with real processes: crashes, pauses, simulated failures, network faults and membership changes.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+#![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod blobs;
 mod demo_report;

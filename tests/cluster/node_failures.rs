@@ -9,45 +9,45 @@ use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_image::{ClusterKey, Limits};
 use rustix::process::Signal;
-use testkit::{PATIENT, TestCluster, picture, wait_for};
+use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Seals an image on the given node and asserts that the cluster key unseals it to the original bytes.
-async fn seals(cluster: &TestCluster, id: u16) {
-    let original = picture(id as u8);
+async fn assert_can_seal(cluster: &TestCluster, id: u16) {
+    let original = test_png(id as u8);
     let response = cluster.post(id, &format!("{}?name=p.png", route::SEAL), original.clone()).await.unwrap();
     let status = response.status();
     let body = response.bytes().await.unwrap();
     assert!(status.is_success(), "{status}: {}", String::from_utf8_lossy(&body));
     let key = read_cluster_key(&cluster.directory().join("data/cluster/cluster.key")).unwrap();
-    let opened = image_cloud_image::unseal(&body, &ClusterKey::new(key.0), &Limits::default()).unwrap();
-    assert!(opened.original == original && opened.name == "p.png");
+    let unsealed = image_cloud_image::unseal(&body, &ClusterKey::new(key.0), &Limits::default()).unwrap();
+    assert!(unsealed.original == original && unsealed.name == "p.png");
 }
 
 /// E2: after `kill -9` of the coordinator, a new one is confirmed in a later term and the killed node rejoins.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_coordinator_is_replaced_and_comes_back() {
-    let mut cluster = TestCluster::start(3, PATIENT).await;
-    let first = cluster.settled().await;
+async fn killed_coordinator_is_replaced_and_rejoins() {
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let first = cluster.wait_until_stable().await;
     for id in 1..=3 {
-        seals(&cluster, id).await;
+        assert_can_seal(&cluster, id).await;
     }
     cluster.kill(first.node.0);
-    let second = cluster.settled_after(first.term.0).await;
+    let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_ne!(first.node, second.node);
     for id in cluster.running() {
-        seals(&cluster, id).await;
+        assert_can_seal(&cluster, id).await;
     }
     cluster.spawn(first.node.0);
-    let third = cluster.settled().await;
-    assert_eq!(third, second, "a node that comes back deposes nobody");
+    let third = cluster.wait_until_stable().await;
+    assert_eq!(third, second, "a rejoining node must not depose the coordinator");
     let follower = (1..=3).find(|id| ![first.node.0, second.node.0].contains(id)).unwrap();
     cluster.stop(follower).await;
     cluster.spawn(follower);
-    assert_eq!(cluster.settled().await, second, "neither does a restarted follower");
+    assert_eq!(cluster.wait_until_stable().await, second, "a restarted follower must not depose the coordinator");
     for id in 1..=3 {
-        assert_eq!(cluster.status_of(id).await.term, second.term, "node {id}");
+        assert_eq!(cluster.wait_for_status(id).await.term, second.term, "node {id}");
     }
-    cluster.won_terms(&[1, 2, 3]).await;
+    cluster.winners_by_term(&[1, 2, 3]).await;
     for id in 1..=3 {
         cluster.stop(id).await;
     }
@@ -55,41 +55,42 @@ async fn a_killed_coordinator_is_replaced_and_comes_back() {
 
 /// E3: a coordinator paused with SIGSTOP is replaced, and follows the new one when it resumes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_coordinator_is_replaced_and_follows_when_it_goes_on() {
-    let mut cluster = TestCluster::start(3, PATIENT).await;
-    let first = cluster.settled().await;
+async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let first = cluster.wait_until_stable().await;
     cluster.signal(first.node.0, Signal::STOP);
-    let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
+    let followers: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
     // The follower forwards the write to the paused coordinator, then retries with the new one, which commits it.
-    let written = cluster.post_json(others[0], kv::KV, r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).await;
-    assert_eq!(written.status().as_u16(), 200, "{}", written.text().await.unwrap());
-    let second = wait_for("both others confirm another coordinator", async || {
-        let a = cluster.status(others[0]).await?.coordinator?;
-        let b = cluster.status(others[1]).await?.coordinator?;
+    let response =
+        cluster.post_json(followers[0], kv::KV, r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).await;
+    assert_eq!(response.status().as_u16(), 200, "{}", response.text().await.unwrap());
+    let second = wait_for("both followers confirm a new coordinator", async || {
+        let a = cluster.status(followers[0]).await?.coordinator?;
+        let b = cluster.status(followers[1]).await?.coordinator?;
         (a == b && a.term > first.term).then_some(a)
     })
     .await;
     cluster.signal(first.node.0, Signal::CONT);
-    assert_eq!(cluster.settled_after(first.term.0).await, second);
+    assert_eq!(cluster.wait_until_stable_after(first.term.0).await, second);
     let visits = reqwest::get(format!("{}{}/visits", cluster.url(first.node.0), kv::KV)).await.unwrap();
-    assert_eq!(visits.text().await.unwrap(), "1", "done once");
-    cluster.won_terms(&[1, 2, 3]).await;
+    assert_eq!(visits.text().await.unwrap(), "1", "the write should be applied once");
+    cluster.winners_by_term(&[1, 2, 3]).await;
     cluster.stop(first.node.0).await;
 }
 
 /// E1, E7: with real jobs running, the least loaded node is elected. The logged result lists each node's load and marks
 /// the winner.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lowest_load_wins_and_the_printed_list_shows_it() {
+async fn least_loaded_node_wins_and_result_is_logged() {
     let mut cluster =
-        TestCluster::start(3, &format!("{PATIENT}[jobs]\nworkers = 1\nsimulated_delay_ms = 60000\n")).await;
-    let first = cluster.settled().await;
-    let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
-    let (busy, idle) = (others[0], others[1]);
+        TestCluster::start(3, &format!("{RELAXED_TIMINGS}[jobs]\nworkers = 1\nsimulated_delay_ms = 60000\n")).await;
+    let first = cluster.wait_until_stable().await;
+    let followers: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
+    let (busy, idle) = (followers[0], followers[1]);
     // Load the node with the lower ID, so that an ID tie-break cannot be mistaken for a load-based decision.
-    let work: Vec<_> = (0..4)
+    let jobs: Vec<_> = (0..4)
         .map(|seed| {
-            let (url, image) = (cluster.url(busy) + route::SEAL, picture(seed));
+            let (url, image) = (cluster.url(busy) + route::SEAL, test_png(seed));
             tokio::spawn(async move { reqwest::Client::new().post(url).body(image).send().await })
         })
         .collect();
@@ -98,35 +99,42 @@ async fn the_lowest_load_wins_and_the_printed_list_shows_it() {
     })
     .await;
     cluster.kill(first.node.0);
-    let second = cluster.settled_after(first.term.0).await;
+    let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_eq!(second.node.0, idle);
     let log = cluster.log(idle);
-    let printed = log.split(&format!("Election result, term {}", second.term)).nth(1).expect("the result is printed");
-    let lines: Vec<&str> = printed.lines().filter(|line| line.trim_start().starts_with("node ")).collect();
+    let result_text = log
+        .split(&format!("Election result, term {}", second.term))
+        .nth(1)
+        .expect("the election result should be logged");
+    let lines: Vec<&str> = result_text.lines().filter(|line| line.trim_start().starts_with("node ")).collect();
     assert!(lines[0].contains(&format!("node {idle}")) && lines[0].contains("[COORDINATOR]"), "{lines:?}");
     assert!(lines[1].contains(&format!("node {busy}")) && !lines[1].contains("[COORDINATOR]"), "{lines:?}");
-    for task in work {
+    for task in jobs {
         task.abort();
     }
 }
 
 /// A failed coordinator stops responding and is replaced. It recovers through `StateSync` and becomes Active again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_node_is_silent_and_recovers_by_state_sync() {
-    let cluster = TestCluster::start(3, PATIENT).await;
-    let first = cluster.settled().await;
+async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
+    let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let first = cluster.wait_until_stable().await;
     let failed = first.node.0;
     // Long enough for the other nodes to elect a new coordinator.
-    cluster.fail(failed, Duration::from_secs(8)).await;
-    assert!(cluster.status(failed).await.is_none(), "a Failed node answered");
+    cluster.inject_failure(failed, Duration::from_secs(8)).await;
+    assert!(cluster.status(failed).await.is_none(), "a Failed node must not respond");
     let other = cluster.running().into_iter().find(|id| *id != failed).unwrap();
-    let second = wait_for("the others confirm a new coordinator", async || {
+    let second = wait_for("the other nodes confirm a new coordinator", async || {
         let coordinator = cluster.status(other).await?.coordinator?;
         (coordinator.term > first.term).then_some(coordinator)
     })
     .await;
-    seals(&cluster, other).await;
-    assert_eq!(cluster.settled_after(first.term.0).await, second, "the returning node deposes nobody");
+    assert_can_seal(&cluster, other).await;
+    assert_eq!(
+        cluster.wait_until_stable_after(first.term.0).await,
+        second,
+        "the recovered node must not depose the coordinator"
+    );
     let transitions: Vec<(NodeState, NodeState)> = cluster
         .events(failed)
         .await
@@ -138,128 +146,129 @@ async fn a_failed_node_is_silent_and_recovers_by_state_sync() {
         .collect();
     use NodeState::{Active, Failed, Recovering};
     assert_eq!(transitions[1..], [(Active, Failed), (Failed, Recovering), (Recovering, Active)]);
-    let synced_by = cluster.events(failed).await.into_iter().rev().find_map(|event| match event.what {
+    let recovery = cluster.events(failed).await.into_iter().rev().find_map(|event| match event.what {
         EventKind::Recovered { from, entries, .. } => Some((from, entries)),
         _ => None,
     });
-    let (from, entries) = synced_by.unwrap();
-    assert!(from.is_some_and(|from| from.0 != failed) && entries > 0, "{synced_by:?}");
+    let (from, entries) = recovery.unwrap();
+    assert!(from.is_some_and(|from| from.0 != failed) && entries > 0, "{recovery:?}");
 }
 
 /// A node stays Recovering and rejects jobs until it receives a `StateSync` response.
 #[tokio::test(flavor = "multi_thread")]
-async fn while_state_sync_is_held_back_the_node_stays_recovering_without_jobs() {
+async fn node_rejects_jobs_until_state_sync_completes() {
     let cluster = TestCluster::start(3, "[recovery]\njobs_only_after_ms = 600000\n").await;
-    let coordinator = cluster.settled().await.node.0;
+    let coordinator = cluster.wait_until_stable().await.node.0;
     let failed = cluster.running().into_iter().find(|id| *id != coordinator).unwrap();
-    let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != failed).collect();
-    cluster.fail(failed, Duration::from_secs(2)).await;
+    let other_nodes: Vec<u16> = cluster.running().into_iter().filter(|id| *id != failed).collect();
+    cluster.inject_failure(failed, Duration::from_secs(2)).await;
     // Paused processes accept the request but never respond.
-    for id in &others {
+    for id in &other_nodes {
         cluster.signal(*id, Signal::STOP);
     }
-    wait_for("the failure is over", async || {
+    wait_for("the simulated failure has ended", async || {
         (cluster.status(failed).await?.state == NodeState::Recovering).then_some(())
     })
     .await;
-    let end = image_cloud_base::time::now() + Duration::from_secs(1);
-    while image_cloud_base::time::now() < end {
-        let response = cluster.post(failed, route::SEAL, picture(1)).await.unwrap();
+    let deadline = image_cloud_base::time::now() + Duration::from_secs(1);
+    while image_cloud_base::time::now() < deadline {
+        let response = cluster.post(failed, route::SEAL, test_png(1)).await.unwrap();
         assert_eq!(response.status().as_u16(), 503);
-        let status = cluster.status_of(failed).await;
+        let status = cluster.wait_for_status(failed).await;
         assert_eq!((status.state, status.jobs_done), (NodeState::Recovering, 0));
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    for id in &others {
+    for id in &other_nodes {
         cluster.signal(*id, Signal::CONT);
     }
-    cluster.settled().await;
-    seals(&cluster, failed).await;
+    cluster.wait_until_stable().await;
+    assert_can_seal(&cluster, failed).await;
 }
 
 /// Jobs do not depend on the ledger: without a quorum, no coordinator is confirmed but sealing continues.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_sealing_goes_on_and_no_coordinator_is_confirmed() {
+async fn sealing_continues_without_quorum() {
     let mut cluster = TestCluster::start(3, "").await;
-    let first = cluster.settled().await;
+    let first = cluster.wait_until_stable().await;
     let survivor = cluster.running().into_iter().find(|id| *id != first.node.0).unwrap();
     // Kill both simultaneously, or the second could vote for the survivor before it dies.
-    let lost: Vec<u16> = cluster.running().into_iter().filter(|id| *id != survivor).collect();
-    lost.iter().for_each(|id| cluster.signal(*id, Signal::KILL));
-    lost.iter().for_each(|id| cluster.kill(*id));
-    wait_for("the survivor knows no coordinator", async || {
+    let victims: Vec<u16> = cluster.running().into_iter().filter(|id| *id != survivor).collect();
+    victims.iter().for_each(|id| cluster.signal(*id, Signal::KILL));
+    victims.iter().for_each(|id| cluster.kill(*id));
+    wait_for("the survivor reports no coordinator", async || {
         cluster.status(survivor).await?.coordinator.is_none().then_some(())
     })
     .await;
-    seals(&cluster, survivor).await;
-    assert_eq!(cluster.status_of(survivor).await.coordinator, None);
+    assert_can_seal(&cluster, survivor).await;
+    assert_eq!(cluster.wait_for_status(survivor).await.coordinator, None);
     cluster.spawn(first.node.0);
-    cluster.settled_after(first.term.0).await;
+    cluster.wait_until_stable_after(first.term.0).await;
 }
 
 /// E5: two of three nodes fail and recover simultaneously without deadlocking.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_failed_and_recovering_together_find_a_coordinator() {
+async fn simultaneous_recovery_of_two_nodes_does_not_deadlock() {
     let cluster = TestCluster::start(3, "").await;
-    let first = cluster.settled().await;
+    let first = cluster.wait_until_stable().await;
     let other = cluster.running().into_iter().find(|id| *id != first.node.0).unwrap();
-    cluster.fail(first.node.0, Duration::from_secs(1)).await;
-    cluster.fail(other, Duration::from_secs(1)).await;
+    cluster.inject_failure(first.node.0, Duration::from_secs(1)).await;
+    cluster.inject_failure(other, Duration::from_secs(1)).await;
     // The former coordinator may resume in its old term, because no election could succeed in the meantime.
-    assert!(cluster.settled().await.term >= first.term);
-    cluster.won_terms(&[1, 2, 3]).await;
+    assert!(cluster.wait_until_stable().await.term >= first.term);
+    cluster.winners_by_term(&[1, 2, 3]).await;
 }
 
 /// After all three nodes are killed and restarted together, they recover their logs and confirm a coordinator in a
 /// later term.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_three_restarted_at_once_find_a_coordinator() {
+async fn full_cluster_restart_elects_coordinator() {
     let mut cluster = TestCluster::start(3, "").await;
-    let first = cluster.settled().await;
-    let cluster_id = cluster.status_of(1).await.cluster_id;
+    let first = cluster.wait_until_stable().await;
+    let cluster_id = cluster.wait_for_status(1).await.cluster_id;
     for id in 1..=3 {
         cluster.kill(id);
     }
     for id in 1..=3 {
         cluster.spawn(id);
     }
-    cluster.settled_after(first.term.0).await;
+    cluster.wait_until_stable_after(first.term.0).await;
     assert!(cluster_id.is_some());
-    assert_eq!(cluster.status_of(2).await.cluster_id, cluster_id, "the cluster keeps its name");
+    assert_eq!(cluster.wait_for_status(2).await.cluster_id, cluster_id, "the cluster ID should survive a restart");
 }
 
 /// A single-node cluster recovers from a failure even though it has no peer to sync from.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_comes_back_from_a_failure() {
+async fn single_node_recovers_from_failure() {
     let cluster = TestCluster::start(1, "").await;
-    let first = cluster.settled().await;
-    cluster.fail(1, Duration::from_millis(500)).await;
-    assert_eq!(cluster.settled().await, first);
-    seals(&cluster, 1).await;
+    let first = cluster.wait_until_stable().await;
+    cluster.inject_failure(1, Duration::from_millis(500)).await;
+    assert_eq!(cluster.wait_until_stable().await, first);
+    assert_can_seal(&cluster, 1).await;
 }
 
 /// E0: a wiped node could vote twice under its old ID, so it does not participate and logs how to replace it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_node_keeps_out_and_says_what_is_needed() {
-    let mut cluster = TestCluster::start(3, PATIENT).await;
-    let coordinator = cluster.settled().await;
+async fn wiped_node_does_not_participate_and_logs_hint() {
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let coordinator = cluster.wait_until_stable().await;
     let wiped = cluster.running().into_iter().find(|id| *id != coordinator.node.0).unwrap();
     cluster.stop(wiped).await;
     std::fs::remove_dir_all(cluster.directory().join(format!("data/node-{wiped}"))).unwrap();
     cluster.spawn(wiped);
-    let needed = format!("members replace {wiped}");
-    wait_for("the wiped node says what is needed", async || cluster.log(wiped).contains(&needed).then_some(())).await;
-    let status = cluster.status_of(wiped).await;
+    let hint = format!("members replace {wiped}");
+    wait_for("the wiped node logs the replacement command", async || cluster.log(wiped).contains(&hint).then_some(()))
+        .await;
+    let status = cluster.wait_for_status(wiped).await;
     assert_eq!((status.state, status.last_log.length), (NodeState::Recovering, 0));
-    assert_eq!(cluster.status_of(coordinator.node.0).await.coordinator, Some(coordinator));
+    assert_eq!(cluster.wait_for_status(coordinator.node.0).await.coordinator, Some(coordinator));
 }
 
 /// The `raft` strategy starts elections on Raft's own timeouts and otherwise shares its code with the default strategy.
 #[tokio::test(flavor = "multi_thread")]
-async fn with_strategy_raft_a_killed_coordinator_is_replaced_too() {
+async fn raft_strategy_replaces_killed_coordinator() {
     let mut cluster = TestCluster::start(3, "[election]\nstrategy = \"raft\"\n").await;
-    let first = cluster.settled().await;
+    let first = cluster.wait_until_stable().await;
     cluster.kill(first.node.0);
-    let second = cluster.settled_after(first.term.0).await;
+    let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_ne!(first.node, second.node);
 }

@@ -11,19 +11,19 @@ use image_cloud_base::id::{ClusterId, Incarnation, Load, LogPosition, MemberId, 
 use image_cloud_base::identity::{SignedRequest, UserSecret};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::frame::{NodeFrame, Opaque};
-use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_base::protocol::frame::{NodeFrame, OpaqueBytes};
+use image_cloud_base::protocol::job::{Label, SealFormat};
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::protocol::user::{BodyHash, Date};
+use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_image::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use bodies::{cluster_key, data_key, limits};
 
-type Body = fn(&[u8]);
+type FuzzTarget = fn(&[u8]);
 
-const TARGETS: [(&str, Body); 5] = [
+const TARGETS: [(&str, FuzzTarget); 5] = [
     ("frame", bodies::frame),
     ("header", bodies::header),
     ("image", bodies::image),
@@ -31,27 +31,27 @@ const TARGETS: [(&str, Body); 5] = [
     ("request", bodies::request),
 ];
 
-fn seeds(target: &str) -> PathBuf {
+fn corpus_dir(target: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target)
 }
 
 #[test]
-fn every_committed_input_passes_its_target_whole_cut_and_with_a_bit_changed() {
-    for (target, body) in TARGETS {
+fn corpus_passes_intact_truncated_and_bit_flipped() {
+    for (target, run_target) in TARGETS {
         let mut inputs: Vec<PathBuf> =
-            fs::read_dir(seeds(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
+            fs::read_dir(corpus_dir(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
         inputs.sort();
         assert!(inputs.len() >= 4, "{target} has only {} inputs", inputs.len());
         for path in inputs {
             let input = fs::read(&path).unwrap();
             println!("{}", path.display());
-            body(&input);
+            run_target(&input);
             let step = (input.len() / 16).max(1);
-            for at in (0..input.len()).step_by(step) {
-                body(&input[..at]);
-                let mut changed = input.clone();
-                changed[at] ^= 1 << (at % 8);
-                body(&changed);
+            for offset in (0..input.len()).step_by(step) {
+                run_target(&input[..offset]);
+                let mut mutated = input.clone();
+                mutated[offset] ^= 1 << (offset % 8);
+                run_target(&mutated);
             }
         }
     }
@@ -60,30 +60,33 @@ fn every_committed_input_passes_its_target_whole_cut_and_with_a_bit_changed() {
 /// Mutates the corpus at random, without coverage guidance, for machines that cannot build the fuzz targets. Set
 /// `CHANGES=1000000` for a longer run.
 #[test]
-fn inputs_with_many_random_changes_pass_their_targets() {
-    let changes: u32 = std::env::var("CHANGES").ok().map_or(300, |text| text.parse().unwrap());
-    for (target, body) in TARGETS {
+fn randomly_mutated_corpus_passes() {
+    let iterations: u32 = std::env::var("CHANGES").ok().map_or(300, |text| text.parse().unwrap());
+    for (target, run_target) in TARGETS {
         let mut inputs: Vec<PathBuf> =
-            fs::read_dir(seeds(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
+            fs::read_dir(corpus_dir(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
         inputs.sort();
         let inputs: Vec<Vec<u8>> = inputs.into_iter().map(|path| fs::read(path).unwrap()).collect();
-        let mut random = SmallRng::seed_from_u64(7);
-        for round in 0..changes {
-            let mut input = inputs[random.random_range(0..inputs.len())].clone();
-            for _ in 0..random.random_range(1..6) {
-                let at = random.random_range(0..input.len().max(1)).min(input.len());
-                match random.random_range(0..5) {
-                    0 => input.truncate(at),
-                    1 => input.insert(at, random.random()),
-                    2 => input.splice(at..at, [255; 4]).for_each(drop),
-                    _ if at < input.len() => input[at] = random.random(),
+        let mut rng = SmallRng::seed_from_u64(7);
+        for round in 0..iterations {
+            let mut input = inputs[rng.random_range(0..inputs.len())].clone();
+            for _ in 0..rng.random_range(1..6) {
+                let offset = rng.random_range(0..input.len().max(1)).min(input.len());
+                match rng.random_range(0..5) {
+                    0 => input.truncate(offset),
+                    1 => input.insert(offset, rng.random()),
+                    2 => input.splice(offset..offset, [255; 4]).for_each(drop),
+                    _ if offset < input.len() => input[offset] = rng.random(),
                     _ => input.extend_from_slice(&inputs[0]),
                 }
             }
-            if catch_unwind(|| body(&input)).is_err() {
+            if catch_unwind(|| run_target(&input)).is_err() {
                 let path = std::env::temp_dir().join(format!("finding-{target}-{round}"));
                 fs::write(&path, &input).unwrap();
-                panic!("{target}, round {round}: keep {} in fuzz/seeds/{target} beside the fix", path.display());
+                panic!(
+                    "{target} failed in round {round}; hint: commit {} to fuzz/seeds/{target} with the fix",
+                    path.display()
+                );
             }
         }
     }
@@ -91,13 +94,13 @@ fn inputs_with_many_random_changes_pass_their_targets() {
 
 /// The seeds parse successfully, so the fuzzer starts inside the code under test.
 #[test]
-fn the_committed_inputs_reach_what_they_are_for() {
-    let read = |target: &str, name: &str| fs::read(seeds(target).join(name)).unwrap();
+fn seeds_are_valid_inputs() {
+    let read = |target: &str, name: &str| fs::read(corpus_dir(target).join(name)).unwrap();
     for name in ["compact.png", "stored.png", "rewritten.png"] {
         assert!(unseal(&read("image", name), &cluster_key(), &limits()).is_ok(), "{name}");
     }
     // Files sealed by an earlier version use the same direct read path as new ones.
-    for (name, form) in [("compact.png", SealForm::Compact), ("stored.png", SealForm::Stored)] {
+    for (name, form) in [("compact.png", SealFormat::Compact), ("stored.png", SealFormat::Stored)] {
         assert_eq!(inspect(&read("image", name), &limits()).unwrap().form, Some(form), "{name}");
     }
     let header = Header::read(&read("header", "rights"), &limits()).unwrap();
@@ -112,15 +115,15 @@ fn the_committed_inputs_reach_what_they_are_for() {
 /// Regenerates `fuzz/seeds` deterministically. Run with `cargo test --test model fuzz_corpus -- --ignored`.
 #[test]
 #[ignore = "writes into the source tree"]
-fn make_the_inputs() {
-    for (target, name, input) in made() {
-        fs::create_dir_all(seeds(target)).unwrap();
-        fs::write(seeds(target).join(name), input).unwrap();
+fn regenerate_seeds() {
+    for (target, name, input) in build_seeds() {
+        fs::create_dir_all(corpus_dir(target)).unwrap();
+        fs::write(corpus_dir(target).join(name), input).unwrap();
     }
 }
 
-fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
-    let mut all = Vec::new();
+fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
+    let mut inputs = Vec::new();
     let member = MemberId { node: NodeId(1), incarnation: Incarnation(7) };
     let heartbeat = Heartbeat {
         member,
@@ -137,34 +140,38 @@ fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     };
     for (name, frame) in [
         ("heartbeat", NodeFrame::Heartbeat(heartbeat)),
-        ("raft", NodeFrame::Raft { id: 300, request: Opaque(vec![1, 2, 3]) }),
-        ("raft-response", NodeFrame::RaftResponse { id: u64::MAX, response: Opaque(Vec::new()) }),
+        ("raft", NodeFrame::Raft { id: 300, request: OpaqueBytes(vec![1, 2, 3]) }),
+        ("raft-response", NodeFrame::RaftResponse { id: u64::MAX, response: OpaqueBytes(Vec::new()) }),
     ] {
-        all.push(("frame", name, codec::encode(&frame).unwrap()));
+        inputs.push(("frame", name, codec::encode(&frame).unwrap()));
     }
     // A message with a huge vector length prefix.
-    all.push(("frame", "endless", vec![4, 1, 253, 255, 255, 255, 255, 255, 255, 255, 255]));
+    inputs.push(("frame", "endless", vec![4, 1, 253, 255, 255, 255, 255, 255, 255, 255, 255]));
 
     let rights = (1..=3).map(|user| (UserId([user; 32]), u64::from(user))).collect();
-    let terms =
-        Terms { owner: Some(UserId([4; 32])), rights, expires_at_ms: Some(1_900_000_000_000), ..Terms::default() };
+    let terms = AccessTerms {
+        owner: Some(UserId([4; 32])),
+        rights,
+        expires_at_ms: Some(1_900_000_000_000),
+        ..AccessTerms::default()
+    };
     let wrap = |terms| Wrap { data_key: data_key(), terms, media_type: "image/png".into(), name: "cat.png".into() };
     let header = |wrap: &Wrap, key: &ClusterKey| {
         Header::create(wrap, key, ClusterId([1; 32]), ImageNonce([2; 32]), 1000, &limits()).unwrap().as_bytes().to_vec()
     };
-    let (owned, unowned) = (wrap(terms.clone()), wrap(Terms::default()));
-    all.push(("header", "rights", header(&owned, &cluster_key())));
-    all.push(("header", "unowned", header(&unowned, &cluster_key())));
-    all.push(("header", "retired", header(&unowned, &ClusterKey::new([6; 32]))));
-    all.push(("header", "wrap", owned.to_bytes().unwrap()));
+    let (owned, unowned) = (wrap(terms.clone()), wrap(AccessTerms::default()));
+    inputs.push(("header", "rights", header(&owned, &cluster_key())));
+    inputs.push(("header", "unowned", header(&unowned, &cluster_key())));
+    inputs.push(("header", "retired", header(&unowned, &ClusterKey::new([6; 32]))));
+    inputs.push(("header", "wrap", owned.to_bytes().unwrap()));
 
-    let picture = image::RgbImage::from_fn(24, 24, |x, y| image::Rgb([x as u8 * 9, y as u8 * 9, (x * y) as u8]));
-    let encoded = |picture: &image::DynamicImage, format| {
+    let source_image = image::RgbImage::from_fn(24, 24, |x, y| image::Rgb([x as u8 * 9, y as u8 * 9, (x * y) as u8]));
+    let encode = |source_image: &image::DynamicImage, format| {
         let mut file = std::io::Cursor::new(Vec::new());
-        picture.write_to(&mut file, format).unwrap();
+        source_image.write_to(&mut file, format).unwrap();
         file.into_inner()
     };
-    let original = encoded(&image::DynamicImage::from(picture.clone()), image::ImageFormat::Png);
+    let original = encode(&image::DynamicImage::from(source_image.clone()), image::ImageFormat::Png);
     let keys = SealKeys {
         cluster_key: cluster_key(),
         cluster_id: ClusterId([1; 32]),
@@ -172,30 +179,30 @@ fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         data_key: data_key(),
     };
     let cover = Cover::from_file(
-        &encoded(&image::RgbImage::from_pixel(512, 8, image::Rgb([40; 3])).into(), image::ImageFormat::Png),
+        &encode(&image::RgbImage::from_pixel(512, 8, image::Rgb([40; 3])).into(), image::ImageFormat::Png),
         &limits(),
     );
     // Use a short cover to keep the seeds small.
     let cover = cover.unwrap();
-    for (name, form) in [("compact.png", SealForm::Compact), ("stored.png", SealForm::Stored)] {
+    for (name, form) in [("compact.png", SealFormat::Compact), ("stored.png", SealFormat::Stored)] {
         let options = SealOptions { cover: cover.clone(), form, terms: terms.clone() };
-        let sealed = seal(&original, "cat.png", &keys, &options, &limits(), &mut Scratch::new(0)).unwrap();
-        if form == SealForm::Compact {
+        let sealed = seal(&original, "cat.png", &keys, &options, &limits(), &mut BufferPool::new(0)).unwrap();
+        if form == SealFormat::Compact {
             let pixels = image::load_from_memory(&sealed).unwrap();
-            all.push(("image", "rewritten.png", encoded(&pixels, image::ImageFormat::Png)));
-            all.push(("image", "recompressed.jpg", encoded(&pixels, image::ImageFormat::Jpeg)));
+            inputs.push(("image", "rewritten.png", encode(&pixels, image::ImageFormat::Png)));
+            inputs.push(("image", "recompressed.jpg", encode(&pixels, image::ImageFormat::Jpeg)));
         }
-        all.push(("image", name, sealed));
+        inputs.push(("image", name, sealed));
     }
 
     let label = Label { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
-    let labelled = image_cloud_image::label(&original, &label, &limits(), SealForm::Compact, &mut Scratch::new(0));
-    all.push(("label", "labelled.png", labelled.unwrap()));
-    let picture = image::DynamicImage::from(picture);
-    all.push(("label", "grey.png", encoded(&picture.to_luma8().into(), image::ImageFormat::Png)));
-    all.push(("label", "alpha16.png", encoded(&picture.to_rgba16().into(), image::ImageFormat::Png)));
-    all.push(("label", "plain.jpg", encoded(&picture, image::ImageFormat::Jpeg)));
-    all.push(("label", "plain.webp", encoded(&picture, image::ImageFormat::WebP)));
+    let labeled = image_cloud_image::label(&original, &label, &limits(), SealFormat::Compact, &mut BufferPool::new(0));
+    inputs.push(("label", "labelled.png", labeled.unwrap()));
+    let source_image = image::DynamicImage::from(source_image);
+    inputs.push(("label", "grey.png", encode(&source_image.to_luma8().into(), image::ImageFormat::Png)));
+    inputs.push(("label", "alpha16.png", encode(&source_image.to_rgba16().into(), image::ImageFormat::Png)));
+    inputs.push(("label", "plain.jpg", encode(&source_image, image::ImageFormat::Jpeg)));
+    inputs.push(("label", "plain.webp", encode(&source_image, image::ImageFormat::WebP)));
 
     let secret = UserSecret::from_bytes(&[1; 64]);
     for (name, method, path) in [
@@ -210,13 +217,13 @@ fn made() -> Vec<(&'static str, &'static str, Vec<u8>)> {
             key: secret.public().id(),
             method,
             path,
-            body: BodyHash::of(b"body"),
-            at: Date(1_700_000_000_000),
+            body: BodyHash::from_body(b"body"),
+            at: UnixMillis(1_700_000_000_000),
             id: RequestId([3; 16]),
         };
         let authorization = request.sign(&secret).to_string();
         let (_, parameters) = authorization.split_once(' ').unwrap();
-        all.push(("request", name, format!("{parameters}\n{method}\n{path}").into_bytes()));
+        inputs.push(("request", name, format!("{parameters}\n{method}\n{path}").into_bytes()));
     }
-    all
+    inputs
 }

@@ -9,18 +9,18 @@ use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult};
 use image_cloud_base::time;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sim::history::model::Model;
-use sim::history::{Answer, Call, NEVER, NotLinearizable, Question, Told, by_index, by_search};
+use sim::history::model::ReferenceStore;
+use sim::history::{Call, KvRequest, KvResponse, LinearizabilityError, NEVER, ResponsePayload, by_index, by_search};
 
 const COUNTER: &str = "counter";
 const KEYS: [&str; 3] = ["a", "b", "c"];
 /// Microseconds between log entries.
-const TICK: u64 = 100;
+const TICK_MICROS: u64 = 100;
 
 /// A bug injected into the simulated store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    Nothing,
+enum InjectedBug {
+    NoBug,
     /// A read returns a state that was overwritten before the read started.
     StaleRead,
     /// A decrement is applied a second time, as if deduplication had failed.
@@ -29,251 +29,271 @@ enum Fault {
     LostWrite,
 }
 
-struct Shape {
+struct Workload {
     clients: usize,
     calls: usize,
     /// Probability that a write's outcome is unknown to its client.
-    unknown: f64,
+    unknown_probability: f64,
 }
 
-const SMALL: Shape = Shape { clients: 4, calls: 60, unknown: 0.04 };
+const SMALL_WORKLOAD: Workload = Workload { clients: 4, calls: 60, unknown_probability: 0.04 };
 
-struct Waiting {
+struct PendingCall {
     call: usize,
     /// The tick in which the store applies the call, or `None` if the request is lost.
     due: Option<u64>,
     /// Whether the client receives the response.
-    hears: bool,
+    gets_response: bool,
 }
 
 /// Simulates a store that commits one entry per tick, and returns the history seen by its clients. The last call lists
 /// all keys. Returns `None` if there was no opportunity to inject the bug.
-fn store(seed: u64, shape: &Shape, fault: Fault) -> Option<Vec<Call>> {
+fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Vec<Call>> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut states = vec![Model::default()];
+    let mut states = vec![ReferenceStore::default()];
     let mut calls: Vec<Call> = Vec::new();
-    let mut waiting: Vec<Waiting> = Vec::new();
-    let mut free_at = vec![0; shape.clients];
-    let mut again: Option<(u64, Vec<KvOperation>)> = None;
-    let mut planted = fault == Fault::Nothing;
-    let plant_from = shape.calls / 4;
-    while calls.len() < shape.calls || !waiting.is_empty() || again.is_some() {
+    let mut pending: Vec<PendingCall> = Vec::new();
+    let mut free_at = vec![0; workload.clients];
+    let mut duplicate: Option<(u64, Vec<KvOperation>)> = None;
+    let mut is_injected = bug == InjectedBug::NoBug;
+    let inject_after = workload.calls / 4;
+    while calls.len() < workload.calls || !pending.is_empty() || duplicate.is_some() {
         let commit = states.len() as u64;
-        let tick = commit * TICK;
-        #[expect(clippy::needless_range_loop, reason = "the client's number is what counts")]
-        for client in 0..shape.clients {
-            if free_at[client] >= tick || calls.len() >= shape.calls || rng.random_bool(0.3) {
+        let tick = commit * TICK_MICROS;
+        #[expect(clippy::needless_range_loop, reason = "the index is the client ID")]
+        for client in 0..workload.clients {
+            if free_at[client] >= tick || calls.len() >= workload.calls || rng.random_bool(0.3) {
                 continue;
             }
-            let began = free_at[client].max(tick - TICK) + rng.random_range(1..TICK);
-            let mut question = question(&mut rng, calls.len());
-            if fault == Fault::LostWrite && matches!(&question, Question::Write(operations) if is_delete(operations)) {
+            let start = free_at[client].max(tick - TICK_MICROS) + rng.random_range(1..TICK_MICROS);
+            let mut request = random_request(&mut rng, calls.len());
+            if bug == InjectedBug::LostWrite
+                && matches!(&request, KvRequest::Write(operations) if is_delete(operations))
+            {
                 // A delete after the lost write would hide the loss.
-                question = Question::Get(Bytes::from(COUNTER));
+                request = KvRequest::Get(Bytes::from(COUNTER));
             }
-            let is_write = matches!(question, Question::Write(_));
-            let unknown = is_write && rng.random_bool(shape.unknown);
-            let arrives = !unknown || rng.random_bool(0.5);
-            let late = rng.random_range(1..if unknown { 20 } else { 4 });
-            waiting.push(Waiting { call: calls.len(), due: arrives.then_some(commit + late), hears: !unknown });
-            calls.push(Call { client, began, ended: NEVER, question, answer: None });
+            let is_write = matches!(request, KvRequest::Write(_));
+            let is_unknown = is_write && rng.random_bool(workload.unknown_probability);
+            let is_delivered = !is_unknown || rng.random_bool(0.5);
+            let delay = rng.random_range(1..if is_unknown { 20 } else { 4 });
+            pending.push(PendingCall {
+                call: calls.len(),
+                due: is_delivered.then_some(commit + delay),
+                gets_response: !is_unknown,
+            });
+            calls.push(Call { client, start, end: NEVER, request, response: None });
             // A client without a response times out and continues as a new logical client.
-            free_at[client] = if unknown { tick + 10 * TICK } else { NEVER };
+            free_at[client] = if is_unknown { tick + 10 * TICK_MICROS } else { NEVER };
         }
         let mut state = states.last().unwrap().clone();
-        let (due, later): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|waiting| waiting.due == Some(commit));
+        let (due, later): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| pending.due == Some(commit));
         let (writes, reads): (Vec<_>, Vec<_>) =
-            due.into_iter().partition(|waiting| matches!(calls[waiting.call].question, Question::Write(_)));
-        waiting = later.into_iter().filter(|waiting| waiting.due.is_some()).collect();
-        if let Some((_, operations)) = again.take_if(|(due, _)| *due <= commit) {
-            planted |= state.write(&operations).is_ok();
+            due.into_iter().partition(|pending| matches!(calls[pending.call].request, KvRequest::Write(_)));
+        pending = later.into_iter().filter(|pending| pending.due.is_some()).collect();
+        if let Some((_, operations)) = duplicate.take_if(|(due, _)| *due <= commit) {
+            is_injected |= state.write(&operations).is_ok();
         }
-        for Waiting { call, hears, .. } in writes.into_iter().chain(reads) {
-            let Call { question, began, .. } = &calls[call];
+        for PendingCall { call, gets_response, .. } in writes.into_iter().chain(reads) {
+            let Call { request, start, .. } = &calls[call];
             let before = state.clone();
-            let told = state.answer(question);
-            let mut said = Answer { commit, revision: state.revision, told };
-            let changes = said.told.is_a_change();
-            if let (false, true, Question::Write(operations)) = (planted, hears && call > plant_from, question) {
-                let decrements = matches!(operations[..], [KvOperation::Add { by: ..0, .. }]);
-                match fault {
-                    Fault::DoubleDecrement if changes && decrements && again.is_none() => {
-                        again = Some((commit + 5, operations.clone()));
+            let result = state.execute(request);
+            let mut response = KvResponse { commit, revision: state.revision, payload: result };
+            let is_mutation = response.payload.is_change();
+            if let (false, true, KvRequest::Write(operations)) =
+                (is_injected, gets_response && call > inject_after, request)
+            {
+                let is_decrement = matches!(operations[..], [KvOperation::Add { by: ..0, .. }]);
+                match bug {
+                    InjectedBug::DoubleDecrement if is_mutation && is_decrement && duplicate.is_none() => {
+                        duplicate = Some((commit + 5, operations.clone()));
                     }
-                    Fault::LostWrite if changes && matches!(operations[..], [KvOperation::Put { .. }]) => {
-                        (state, planted) = (before, true);
+                    InjectedBug::LostWrite if is_mutation && matches!(operations[..], [KvOperation::Put { .. }]) => {
+                        (state, is_injected) = (before, true);
                     }
                     _ => {}
                 }
             }
-            if let (Fault::StaleRead, false, Question::Get(key)) = (fault, planted, question) {
+            if let (InjectedBug::StaleRead, false, KvRequest::Get(key)) = (bug, is_injected, request) {
                 // Pick a state whose response had arrived by then (responses take up to three entries). A key's version
                 // only grows until the key is deleted, so no ordering can explain a lower version.
-                let answered = (began / TICK).saturating_sub(4) as usize;
-                let making = |state: &Model| state.clone().answer(&Question::Get(key.clone()));
-                let Told::Found(now) = making(&states[answered]) else { continue };
-                let old = (1..answered).rev().find_map(|commit| match making(&states[commit]) {
-                    Told::Found(old) if is_older(&old, &now) => Some((commit as u64, Told::Found(old))),
+                let completed_commit = (start / TICK_MICROS).saturating_sub(4) as usize;
+                let read_at = |state: &ReferenceStore| state.clone().execute(&KvRequest::Get(key.clone()));
+                let ResponsePayload::Found(current) = read_at(&states[completed_commit]) else { continue };
+                let old = (1..completed_commit).rev().find_map(|commit| match read_at(&states[commit]) {
+                    ResponsePayload::Found(old) if is_older(&old, &current) => {
+                        Some((commit as u64, ResponsePayload::Found(old)))
+                    }
                     _ => None,
                 });
-                if let Some((at, told)) = old {
-                    let honest = rng.random_bool(0.5);
-                    let (commit, revision) =
-                        if honest { (at, states[at as usize].revision) } else { (commit, said.revision) };
-                    (said, planted) = (Answer { commit, revision, told }, true);
+                if let Some((stale_commit, result)) = old {
+                    let reports_true_commit = rng.random_bool(0.5);
+                    let (commit, revision) = if reports_true_commit {
+                        (stale_commit, states[stale_commit as usize].revision)
+                    } else {
+                        (commit, response.revision)
+                    };
+                    (response, is_injected) = (KvResponse { commit, revision, payload: result }, true);
                 }
             }
-            let Call { client, answer, ended, .. } = &mut calls[call];
-            if hears {
-                *answer = Some(said);
-                *ended = tick + rng.random_range(1..3 * TICK);
-                free_at[*client] = *ended;
+            let Call { client, response: response_slot, end, .. } = &mut calls[call];
+            if gets_response {
+                *response_slot = Some(response);
+                *end = tick + rng.random_range(1..3 * TICK_MICROS);
+                free_at[*client] = *end;
             }
         }
         states.push(state);
     }
     let commit = states.len() as u64;
     let mut state = states.last().unwrap().clone();
-    let answer = Some(Answer { commit, revision: state.revision, told: state.answer(&Question::List) });
-    let began = (commit + 100) * TICK;
-    calls.push(Call { client: 0, began, ended: began + 1, question: Question::List, answer });
-    planted.then_some(calls)
+    let response = Some(KvResponse { commit, revision: state.revision, payload: state.execute(&KvRequest::List) });
+    let start = (commit + 100) * TICK_MICROS;
+    calls.push(Call { client: 0, start, end: start + 1, request: KvRequest::List, response });
+    is_injected.then_some(calls)
 }
 
 fn is_delete(operations: &[KvOperation]) -> bool {
     matches!(operations, [KvOperation::Delete { .. }])
 }
 
-fn is_older(old: &[(Bytes, sim::history::Seen)], now: &[(Bytes, sim::history::Seen)]) -> bool {
-    match (old, now) {
-        ([(_, old)], [(_, now)]) => old.create_revision == now.create_revision && old.version < now.version,
+fn is_older(old: &[(Bytes, sim::history::VersionedValue)], current: &[(Bytes, sim::history::VersionedValue)]) -> bool {
+    match (old, current) {
+        ([(_, old)], [(_, current)]) => old.create_revision == current.create_revision && old.version < current.version,
         _ => false,
     }
 }
 
-fn question(rng: &mut SmallRng, number: usize) -> Question {
+fn random_request(rng: &mut SmallRng, index: usize) -> KvRequest {
     let key = Bytes::from(KEYS[rng.random_range(0..KEYS.len())]);
-    let value = Bytes::from(format!("v{number}"));
+    let value = Bytes::from(format!("v{index}"));
     let counter = Bytes::from(COUNTER);
     let put = KvOperation::Put { key: key.clone(), value, expires_in_ms: None };
-    let by = -(number as i64 + 1);
+    let by = -(index as i64 + 1);
     match rng.random_range(0..20) {
-        0..6 => Question::Get(key),
-        6..7 => Question::List,
-        7..11 => Question::Write(vec![put]),
-        11..12 => Question::Write(vec![KvOperation::Delete { key }]),
-        12..14 => Question::Write(vec![KvOperation::Require { key, expect: Expectation::Absent }, put]),
-        14..17 => Question::Write(vec![KvOperation::Add { key: counter, by, floor: None }]),
-        17..18 => Question::Write(vec![KvOperation::Add { key: counter, by, floor: Some(-300) }]),
-        18..19 => Question::Write(vec![put, KvOperation::Add { key: counter, by, floor: None }]),
-        _ => Question::Get(counter),
+        0..6 => KvRequest::Get(key),
+        6..7 => KvRequest::List,
+        7..11 => KvRequest::Write(vec![put]),
+        11..12 => KvRequest::Write(vec![KvOperation::Delete { key }]),
+        12..14 => KvRequest::Write(vec![KvOperation::Require { key, expect: Expectation::Absent }, put]),
+        14..17 => KvRequest::Write(vec![KvOperation::Add { key: counter, by, floor: None }]),
+        17..18 => KvRequest::Write(vec![KvOperation::Add { key: counter, by, floor: Some(-300) }]),
+        18..19 => KvRequest::Write(vec![put, KvOperation::Add { key: counter, by, floor: None }]),
+        _ => KvRequest::Get(counter),
     }
 }
 
-fn both(calls: &[Call]) -> [Result<(), NotLinearizable>; 2] {
+fn run_both_checkers(calls: &[Call]) -> [Result<(), LinearizabilityError>; 2] {
     [by_index::check(calls).map(drop), by_search::check(calls)]
 }
 
 /// Both checkers accept a correct store's histories, including writes with unknown outcomes.
 #[test]
-fn what_a_true_store_answers_passes() {
-    let mut unknown_done = 0;
+fn correct_histories_are_accepted() {
+    let mut unknown_applied = 0;
     for seed in 0..300 {
-        let calls = store(seed, &SMALL, Fault::Nothing).unwrap();
-        let summary = by_index::check(&calls).unwrap_or_else(|why| panic!("seed {seed} by index: {why}"));
-        by_search::check(&calls).unwrap_or_else(|why| panic!("seed {seed} by search: {why}"));
-        unknown_done += summary.unknown_done;
+        let calls = simulate_store(seed, &SMALL_WORKLOAD, InjectedBug::NoBug).unwrap();
+        let summary = by_index::check(&calls).unwrap_or_else(|error| panic!("seed {seed} by index: {error}"));
+        by_search::check(&calls).unwrap_or_else(|error| panic!("seed {seed} by search: {error}"));
+        unknown_applied += summary.unknown_applied;
     }
-    assert!(unknown_done > 100, "the histories hardly had an unknown outcome that shows: {unknown_done}");
+    assert!(unknown_applied > 100, "too few applied writes with unknown outcomes: {unknown_applied}");
 }
 
 /// Both checkers detect every stale read, double decrement and lost write.
 #[test]
-fn planted_faults_are_caught() {
-    for fault in [Fault::StaleRead, Fault::DoubleDecrement, Fault::LostWrite] {
+fn injected_bugs_are_detected() {
+    for bug in [InjectedBug::StaleRead, InjectedBug::DoubleDecrement, InjectedBug::LostWrite] {
         let mut histories = 0;
         for seed in 0..200 {
             // Disable unknown outcomes, since such a write could happen to explain the anomaly.
-            let Some(calls) = store(seed, &Shape { unknown: 0.0, ..SMALL }, fault) else { continue };
+            let Some(calls) = simulate_store(seed, &Workload { unknown_probability: 0.0, ..SMALL_WORKLOAD }, bug)
+            else {
+                continue;
+            };
             histories += 1;
-            for (check, result) in ["by index", "by search"].iter().zip(both(&calls)) {
-                assert!(result.is_err(), "seed {seed}: {fault:?} is not found {check}: {calls:#?}");
+            for (checker, result) in ["by index", "by search"].iter().zip(run_both_checkers(&calls)) {
+                assert!(result.is_err(), "seed {seed}: {bug:?} was not detected {checker}: {calls:#?}");
             }
         }
-        assert!(histories > 100, "{fault:?} was planted in {histories} histories only");
+        assert!(histories > 100, "{bug:?} was injected into only {histories} histories");
     }
 }
 
 /// Long histories are checked quickly, with or without unknown outcomes, and one bug among 10,000 calls is detected.
 #[test]
-fn ten_thousand_calls_are_checked_in_milliseconds() {
-    let shape = Shape { clients: 50, calls: 10_000, unknown: 0.005 };
-    let calls = store(1, &shape, Fault::Nothing).unwrap();
+fn long_histories_are_checked_quickly() {
+    let workload = Workload { clients: 50, calls: 10_000, unknown_probability: 0.005 };
+    let calls = simulate_store(1, &workload, InjectedBug::NoBug).unwrap();
     let summary = by_index::check(&calls).unwrap();
-    let once = || {
+    let time_check = || {
         let start = time::now();
         by_index::check(&calls).unwrap();
         time::now().since(start)
     };
     // Take the best of several runs, in case the machine is loaded.
-    let took = (0..10).map(|_| once()).min().unwrap();
-    println!("{took:?} for {summary:?}");
-    assert!(took < Duration::from_millis(500), "{took:?}");
-    assert!(summary.unknown_done > 5, "{summary:?}");
-    for fault in [Fault::StaleRead, Fault::DoubleDecrement, Fault::LostWrite] {
-        let calls = store(2, &Shape { unknown: 0.0, ..shape }, fault).unwrap();
+    let elapsed = (0..10).map(|_| time_check()).min().unwrap();
+    println!("{elapsed:?} for {summary:?}");
+    assert!(elapsed < Duration::from_millis(500), "{elapsed:?}");
+    assert!(summary.unknown_applied > 5, "{summary:?}");
+    for bug in [InjectedBug::StaleRead, InjectedBug::DoubleDecrement, InjectedBug::LostWrite] {
+        let calls = simulate_store(2, &Workload { unknown_probability: 0.0, ..workload }, bug).unwrap();
         println!("{}", by_index::check(&calls).unwrap_err());
     }
 }
 
-fn call(began: u64, ended: u64, question: Question, answer: Option<(u64, u64, Told)>) -> Call {
-    let answer = answer.map(|(commit, revision, told)| Answer { commit, revision, told });
-    Call { client: 0, began, ended, question, answer }
+fn new_call(start: u64, end: u64, request: KvRequest, response: Option<(u64, u64, ResponsePayload)>) -> Call {
+    let response = response.map(|(commit, revision, result)| KvResponse { commit, revision, payload: result });
+    Call { client: 0, start, end, request, response }
 }
 
 /// A write with an unknown outcome may take effect immediately, late or never, but not before its invocation, twice or
 /// partially.
 #[test]
-fn a_write_of_unknown_outcome_is_done_once_or_not() {
+fn indeterminate_write_applies_at_most_once() {
     let key = Bytes::from("k");
     let (one, two) = (Bytes::from("1"), Bytes::from("2"));
-    let other = Bytes::from("other");
+    let other_key = Bytes::from("other");
     let put = |value: &Bytes| KvOperation::Put { key: key.clone(), value: value.clone(), expires_in_ms: None };
-    let first = call(0, 1, Question::Write(vec![put(&one)]), Some((1, 1, Told::Done(vec![KvResult::Put]))));
-    let both_keys = vec![put(&two), KvOperation::Put { key: other.clone(), value: two.clone(), expires_in_ms: None }];
-    let lost = |began| call(began, NEVER, Question::Write(both_keys.clone()), None);
-    let seen = |value: &Bytes, create_revision, mod_revision, version| sim::history::Seen {
+    let first =
+        new_call(0, 1, KvRequest::Write(vec![put(&one)]), Some((1, 1, ResponsePayload::Applied(vec![KvResult::Put]))));
+    let both_keys =
+        vec![put(&two), KvOperation::Put { key: other_key.clone(), value: two.clone(), expires_in_ms: None }];
+    let unknown_write = |start| new_call(start, NEVER, KvRequest::Write(both_keys.clone()), None);
+    let key_state = |value: &Bytes, create_revision, mod_revision, version| sim::history::VersionedValue {
         value: value.clone(),
         create_revision,
         mod_revision,
         version,
     };
-    let read = |began, commit, revision, found: Vec<(&Bytes, sim::history::Seen)>| {
-        let found = found.into_iter().map(|(key, seen)| (key.clone(), seen)).collect();
-        call(began, began + 1, Question::List, Some((commit, revision, Told::Found(found))))
+    let read = |start, commit, revision, items: Vec<(&Bytes, sim::history::VersionedValue)>| {
+        let items = items.into_iter().map(|(key, state)| (key.clone(), state)).collect();
+        new_call(start, start + 1, KvRequest::List, Some((commit, revision, ResponsePayload::Found(items))))
     };
-    let before = |began| read(began, 1, 1, vec![(&key, seen(&one, 1, 1, 1))]);
-    let after = |began| read(began, 2, 2, vec![(&key, seen(&two, 1, 2, 2)), (&other, seen(&two, 2, 2, 1))]);
-    let half = |began| read(began, 2, 2, vec![(&key, seen(&two, 1, 2, 2))]);
-    let twice = |began| read(began, 3, 3, vec![(&key, seen(&two, 1, 3, 3)), (&other, seen(&two, 2, 3, 2))]);
+    let read_old = |start| read(start, 1, 1, vec![(&key, key_state(&one, 1, 1, 1))]);
+    let read_new =
+        |start| read(start, 2, 2, vec![(&key, key_state(&two, 1, 2, 2)), (&other_key, key_state(&two, 2, 2, 1))]);
+    let read_partial = |start| read(start, 2, 2, vec![(&key, key_state(&two, 1, 2, 2))]);
+    let read_duplicated =
+        |start| read(start, 3, 3, vec![(&key, key_state(&two, 1, 3, 3)), (&other_key, key_state(&two, 2, 3, 2))]);
     let cases = [
-        ("never", true, vec![first.clone(), lost(2), before(4), before(9)]),
-        ("at once", true, vec![first.clone(), lost(2), after(4), after(9)]),
-        ("late", true, vec![first.clone(), lost(2), before(4), after(9)]),
-        ("there and gone", false, vec![first.clone(), lost(2), after(4), before(9)]),
+        ("never", true, vec![first.clone(), unknown_write(2), read_old(4), read_old(9)]),
+        ("immediately", true, vec![first.clone(), unknown_write(2), read_new(4), read_new(9)]),
+        ("late", true, vec![first.clone(), unknown_write(2), read_old(4), read_new(9)]),
+        ("applied, then reverted", false, vec![first.clone(), unknown_write(2), read_new(4), read_old(9)]),
         (
-            "there and gone in one place",
+            "applied, then reverted at the next commit index",
             false,
-            vec![first.clone(), lost(2), after(4), read(9, 2, 1, vec![(&key, seen(&one, 1, 1, 1))])],
+            vec![first.clone(), unknown_write(2), read_new(4), read(9, 2, 1, vec![(&key, key_state(&one, 1, 1, 1))])],
         ),
-        ("too early", false, vec![first.clone(), after(4), lost(7)]),
-        ("in parts", false, vec![first.clone(), lost(2), half(4)]),
-        ("twice", false, vec![first.clone(), lost(2), twice(4)]),
-        ("by two calls", true, vec![first, lost(2), lost(3), twice(5)]),
+        ("too early", false, vec![first.clone(), read_new(4), unknown_write(7)]),
+        ("partially", false, vec![first.clone(), unknown_write(2), read_partial(4)]),
+        ("twice", false, vec![first.clone(), unknown_write(2), read_duplicated(4)]),
+        ("twice, by two calls", true, vec![first, unknown_write(2), unknown_write(3), read_duplicated(5)]),
     ];
-    for (what, is_right, calls) in cases {
-        for (check, result) in ["by index", "by search"].iter().zip(both(&calls)) {
-            assert_eq!(result.is_ok(), is_right, "{what}, {check}: {result:?}");
+    for (case, is_valid, calls) in cases {
+        for (checker, result) in ["by index", "by search"].iter().zip(run_both_checkers(&calls)) {
+            assert_eq!(result.is_ok(), is_valid, "{case}, {checker}: {result:?}");
         }
     }
 }
@@ -282,52 +302,54 @@ fn a_write_of_unknown_outcome_is_done_once_or_not() {
 /// order. The checker must find that order or an equivalent one, and must reject a history with an extra write that no
 /// client issued.
 #[test]
-fn many_writes_of_unknown_outcome_at_once_are_placed() {
-    for seed in 0..testkit::from_environment("HISTORY_SEEDS", 3) {
-        let (calls, more) = given_up_at_once(seed);
-        by_index::check(&calls).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-        let why = by_index::check(&more).expect_err("a write that nobody asked for");
-        assert!(!why.0.starts_with("undecided"), "seed {seed}: {why}");
+fn concurrent_indeterminate_writes_are_linearized() {
+    for seed in 0..testkit::env_or("HISTORY_SEEDS", 3) {
+        let (calls, invalid) = mass_timeout_histories(seed);
+        by_index::check(&calls).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let error = by_index::check(&invalid).expect_err("a phantom write should be rejected");
+        assert!(!error.0.starts_with("undecided"), "seed {seed}: {error}");
     }
 }
 
 /// Returns two histories in which 50 calls time out together. In the second, the store also applied a write that no
 /// client issued.
-fn given_up_at_once(seed: u64) -> (Vec<Call>, Vec<Call>) {
+fn mass_timeout_histories(seed: u64) -> (Vec<Call>, Vec<Call>) {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let writes: Vec<_> = (0..50).map(|caller| busy_write(&mut rng, caller)).collect();
-    let mut done: Vec<usize> = (0..50).collect();
-    done.sort_by_cached_key(|_| rng.random::<u64>());
-    done.truncate(rng.random_range(12..18));
-    let later: Vec<_> = (50..150).map(|caller| busy_write(&mut rng, caller)).collect();
-    let history = |nobodys: Option<Vec<KvOperation>>| {
-        let mut model = Model::default();
+    let writes: Vec<_> = (0..50).map(|client| random_write(&mut rng, client)).collect();
+    let mut applied: Vec<usize> = (0..50).collect();
+    applied.sort_by_cached_key(|_| rng.random::<u64>());
+    applied.truncate(rng.random_range(12..18));
+    let later: Vec<_> = (50..150).map(|client| random_write(&mut rng, client)).collect();
+    let history = |phantom_write: Option<Vec<KvOperation>>| {
+        let mut model = ReferenceStore::default();
         let mut calls: Vec<Call> = Vec::new();
         for operations in &writes {
-            calls.push(call(1, NEVER, Question::Write(operations.clone()), None));
+            calls.push(new_call(1, NEVER, KvRequest::Write(operations.clone()), None));
         }
-        for operations in done.iter().map(|index| &writes[*index]).chain(&nobodys) {
+        for operations in applied.iter().map(|index| &writes[*index]).chain(&phantom_write) {
             drop(model.write(operations));
         }
-        let keys = (0..8).map(|number| format!("k{number}")).chain(["n0".to_owned(), "n1".to_owned()]);
-        let reads = keys.map(|key| Question::Get(Bytes::from(key)));
-        let asked = later.iter().map(|operations| Question::Write(operations.clone())).chain([Question::List]);
-        for (place, question) in reads.chain(asked).enumerate() {
-            let told = model.answer(&question);
-            let commit = if matches!(question, Question::Get(_)) { 1 } else { 2 + place as u64 };
-            let began = 1000 + place as u64 * 2;
-            calls.push(call(began, began + 1, question, Some((commit, model.revision, told))));
+        let keys = (0..8).map(|index| format!("k{index}")).chain(["n0".to_owned(), "n1".to_owned()]);
+        let reads = keys.map(|key| KvRequest::Get(Bytes::from(key)));
+        let later_requests =
+            later.iter().map(|operations| KvRequest::Write(operations.clone())).chain([KvRequest::List]);
+        for (position, request) in reads.chain(later_requests).enumerate() {
+            let result = model.execute(&request);
+            let commit = if matches!(request, KvRequest::Get(_)) { 1 } else { 2 + position as u64 };
+            let start = 1000 + position as u64 * 2;
+            calls.push(new_call(start, start + 1, request, Some((commit, model.revision, result))));
         }
         calls
     };
-    let nobodys = KvOperation::Put { key: Bytes::from("k0"), value: Bytes::from("nobody's"), expires_in_ms: None };
-    (history(None), history(Some(vec![nobodys])))
+    let phantom_write =
+        KvOperation::Put { key: Bytes::from("k0"), value: Bytes::from("nobody's"), expires_in_ms: None };
+    (history(None), history(Some(vec![phantom_write])))
 }
 
 /// Generates a write with the same distribution as the clients in `linearizability`.
-fn busy_write(rng: &mut SmallRng, caller: usize) -> Vec<KvOperation> {
+fn random_write(rng: &mut SmallRng, client: usize) -> Vec<KvOperation> {
     let key = Bytes::from(format!("k{}", rng.random_range(0..8)));
-    let value = Bytes::from(format!("{caller}-0"));
+    let value = Bytes::from(format!("{client}-0"));
     let put = KvOperation::Put { key: key.clone(), value, expires_in_ms: None };
     let counter = Bytes::from(format!("n{}", rng.random_range(0..2)));
     let add = KvOperation::Add { key: counter, by: rng.random_range(-5..=5), floor: Some(-20) };
@@ -335,7 +357,7 @@ fn busy_write(rng: &mut SmallRng, caller: usize) -> Vec<KvOperation> {
         8..11 => vec![put],
         11 => vec![KvOperation::Delete { key }],
         12..15 => vec![KvOperation::Require { key, expect: Expectation::Absent }, put],
-        15..17 => vec![put, add, KvOperation::Delete { key: Bytes::from(format!("{}-gone", caller % 8)) }],
+        15..17 => vec![put, add, KvOperation::Delete { key: Bytes::from(format!("{}-gone", client % 8)) }],
         _ => vec![add],
     }
 }

@@ -1,6 +1,6 @@
 //! Tests that need no running cluster: simulation, model checking, crash points, released formats and import rules.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+#![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod crash_points;
 mod election_model;

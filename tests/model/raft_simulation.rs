@@ -15,16 +15,16 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use image_cloud_base::protocol::election::Campaign;
-use image_cloud_base::protocol::membership::Change;
-use image_cloud_node::raft::group::{ELECTION_WAIT, Group};
-use image_cloud_node::raft::{CampaignError, HandOverError};
+use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::membership::MembershipChangeKind;
+use image_cloud_node::raft::group::{LOCAL_RAFT_TIMEOUT, RaftGroup};
+use image_cloud_node::raft::{CampaignError, LeadershipTransferError};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
-use sim::clients::{CALLERS, Callers, Fault};
-use sim::disk::Honesty;
-use sim::history::{Question, by_index, by_search};
+use sim::clients::{CLIENT_COUNT, ClientBug, SimClients};
+use sim::disk::FsyncMode;
+use sim::history::{KvRequest, by_index, by_search};
 use sim::invariants::{Invariant, Violation};
 use sim::raft_cluster::{NODES, SLOTS, World, member, members};
 
@@ -35,131 +35,134 @@ const HEAL_TICKS: u64 = 2_000;
 
 /// Statistics of one run.
 #[derive(Debug, PartialEq)]
-struct Run {
-    trace: u64,
+struct RunStats {
+    trace_hash: u64,
     acknowledged: usize,
     terms: u64,
     /// Number of completed membership changes.
-    changes: usize,
+    membership_changes: usize,
     /// Numbers of ledger calls: in total, with an unknown outcome, and with an unknown outcome but applied.
     calls: usize,
     unknown: usize,
-    unknown_done: usize,
+    unknown_applied: usize,
 }
 
-fn simulate(seed: u64, honesty: Honesty, fault: Fault) -> Result<Run, Violation> {
+fn simulate(seed: u64, disk_mode: FsyncMode, fault: ClientBug) -> Result<RunStats, Violation> {
     let mut runtime = SimRuntime::with_seed(seed);
     runtime.record_trace(true);
-    let world = World::new(seed, honesty);
+    let world = World::new(seed, disk_mode);
     let result = runtime.block_on(run(world.clone(), fault));
     let mut hasher = DefaultHasher::new();
     runtime.take_trace().hash(&mut hasher);
-    let (terms, callers) = result?;
-    let calls = callers.history();
-    let not_linearizable = |why: sim::history::NotLinearizable| Violation::new(Invariant::Linearizability, why.0);
+    let (terms, clients) = result?;
+    let calls = clients.history();
+    let not_linearizable =
+        |error: sim::history::LinearizabilityError| Violation::new(Invariant::Linearizability, error.0);
     by_search::check(&calls).map_err(not_linearizable)?;
     let summary = by_index::check(&calls).map_err(not_linearizable)?;
-    Ok(Run {
-        trace: hasher.finish(),
+    Ok(RunStats {
+        trace_hash: hasher.finish(),
         acknowledged: world.acknowledged().len(),
         terms,
-        changes: world.changes(),
+        membership_changes: world.membership_changes(),
         calls: calls.len(),
         unknown: summary.unknown,
-        unknown_done: summary.unknown_done,
+        unknown_applied: summary.unknown_applied,
     })
 }
 
-async fn run(world: World, fault: Fault) -> Result<(u64, Callers), Violation> {
-    begin(&world).await?;
-    let callers = Callers::start(&world, fault);
+async fn run(world: World, fault: ClientBug) -> Result<(u64, SimClients), Violation> {
+    bootstrap(&world).await?;
+    let clients = SimClients::start(&world, fault);
 
-    let mut number = 0;
+    let mut command_id = 0;
     for _ in 0..CHAOS_TICKS {
         SimRuntime::sleep(TICK).await;
-        disturb(&world).await;
+        inject_random_fault(&world).await;
         nominate(&world);
         if let Some((leader, _)) = world.leader() {
-            number += 1;
-            world.propose(leader, number);
+            command_id += 1;
+            world.propose(leader, command_id);
         }
         world.check()?;
     }
 
     world.heal_network();
-    world.set_loss(0.0);
+    world.set_loss_rate(0.0);
     for index in 0..SLOTS {
-        if world.belongs(index) && world.running(index).is_none() {
+        if world.should_run(index) && world.running_group(index).is_none() {
             world.start(index).await;
         }
         world.check()?;
-        if let Some((group, _)) = world.running(index) {
+        if let Some((group, _)) = world.running_group(index) {
             group.set_native_elections(false);
         }
     }
-    let last = number + 1;
+    let final_command_id = command_id + 1;
     for _ in 0..HEAL_TICKS {
         SimRuntime::sleep(TICK).await;
         nominate(&world);
-        world.finish_changes();
+        world.finish_pending_change();
         world.check()?;
-        if !world.acknowledged().contains_key(&last) {
+        if !world.acknowledged().contains_key(&final_command_id) {
             if let Some((leader, _)) = world.leader() {
-                world.propose(leader, last);
+                world.propose(leader, final_command_id);
             }
-        } else if callers.have_finished()
-            && world.check_end().is_ok()
-            && callers.ask(&world, CALLERS, u64::MAX, Question::List, fault).await
+        } else if clients.is_finished()
+            && world.check_final_state().is_ok()
+            && clients.call_with_retries(&world, CLIENT_COUNT, u64::MAX, KvRequest::List, fault).await
         {
-            return Ok((world.leader().map_or(0, |(_, leadership)| leadership.term.0), callers));
+            return Ok((world.leader().map_or(0, |(_, leadership)| leadership.term.0), clients));
         }
     }
-    world.check_end()?;
-    let seen = format!("none after everything was healed:\n{}", world.describe());
-    Err(Violation::new(Invariant::Progress, seen))
+    world.check_final_state()?;
+    let details = format!("no progress after all faults were healed:\n{}", world.describe());
+    Err(Violation::new(Invariant::Progress, details))
 }
 
 /// Injects a random fault or membership change, or does nothing.
-async fn disturb(world: &World) {
-    let (dice, index, coin) =
+async fn inject_random_fault(world: &World) {
+    let (roll, index, coin) =
         world.random(|rng| (rng.random_range(0..1_000), rng.random_range(0..SLOTS), rng.random_bool(0.5)));
-    match dice {
+    match roll {
         0..8 => world.crash(index),
         8..12 => (0..SLOTS).for_each(|index| world.crash(index)),
-        12..42 if world.running(index).is_none() && world.belongs(index) => world.start(index).await,
+        12..42 if world.running_group(index).is_none() && world.should_run(index) => world.start(index).await,
         12..42 => {}
         42..50 => world.isolate(index, coin),
         50..60 => world.heal_network(),
-        60..64 => world.set_loss(0.1),
-        64..70 => world.set_loss(0.0),
+        60..64 => world.set_loss_rate(0.1),
+        64..70 => world.set_loss_rate(0.0),
         // A false failure agreement: the leader is alive, or the agreement refers to another term.
-        70..80 => world.campaign(index, Campaign::AgreedDeath, world.known_leadership((index + 1) % SLOTS)),
-        80..95 => world.campaign(index, Campaign::PreVote, None),
+        70..80 => world.campaign(index, CampaignKind::AgreedDeath, world.known_leadership((index + 1) % SLOTS)),
+        80..95 => world.campaign(index, CampaignKind::PreVote, None),
         95..105 => {
             if let Some((leader, _)) = world.leader() {
-                world.hand_over(leader, world.member(index));
+                world.transfer_leadership(leader, world.member(index));
             }
         }
         105..108 => {
-            if let Some((group, _)) = world.running(index) {
+            if let Some((group, _)) = world.running_group(index) {
                 group.set_native_elections(coin);
             }
         }
         108..128 => {
-            let kind = [Change::Add, Change::Remove, Change::Replace][dice as usize % 3];
+            let kind = [MembershipChangeKind::Add, MembershipChangeKind::Remove, MembershipChangeKind::Replace]
+                [roll as usize % 3];
             let world = world.clone();
             SimRuntime::spawn(async move { world.change_members(kind, index).await });
         }
-        128..140 => world.finish_changes(),
+        128..140 => world.finish_pending_change(),
         _ => {}
     }
 }
 
 /// Stub election core: occasionally nominates the running non-leader with the longest log.
 fn nominate(world: &World) {
-    let (now, agreed, rarely) = world.random(|rng| (rng.random_bool(0.1), rng.random_bool(0.5), rng.random_bool(0.5)));
+    let (should_nominate, is_failure_agreed, should_challenge_leader) =
+        world.random(|rng| (rng.random_bool(0.1), rng.random_bool(0.5), rng.random_bool(0.5)));
     let leader = world.leader();
-    if !now || leader.is_some() && !rarely {
+    if !should_nominate || leader.is_some() && !should_challenge_leader {
         return;
     }
     // A leader ignores campaign requests. After a failed transfer it remains leader but rejects all writes, which its
@@ -168,83 +171,85 @@ fn nominate(world: &World) {
     let candidates =
         (0..SLOTS).filter(|index| world.is_voter(*index) && leader.is_none_or(|(leader, _)| leader != *index));
     let Some(nominee) = candidates.max_by_key(|index| world.last_log(*index)) else { return };
-    let campaign = if agreed && leader.is_none() { Campaign::AgreedDeath } else { Campaign::PreVote };
+    let campaign =
+        if is_failure_agreed && leader.is_none() { CampaignKind::AgreedDeath } else { CampaignKind::PreVote };
     world.campaign(nominee, campaign, world.known_leadership(nominee));
 }
 
-fn from_environment(name: &str) -> Option<u64> {
+fn env_u64(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-fn explore(part: u64, parts: u64) {
-    let count = from_environment("RAFT_SIMULATION_COUNT").unwrap_or(4);
-    let seeds: Vec<u64> = match from_environment("RAFT_SIMULATION_SEED") {
+fn run_shard(shard: u64, shard_count: u64) {
+    let count = env_u64("RAFT_SIMULATION_COUNT").unwrap_or(4);
+    let seeds: Vec<u64> = match env_u64("RAFT_SIMULATION_SEED") {
         Some(seed) => vec![seed],
-        None => (0..count).filter(|seed| seed % parts == part).collect(),
+        None => (0..count).filter(|seed| seed % shard_count == shard).collect(),
     };
     let mut acknowledged = 0;
     let mut terms = 0;
-    let mut changes = 0;
+    let mut membership_changes = 0;
     let mut calls = 0;
     let mut unknown = (0, 0);
     for &seed in &seeds {
-        match simulate(seed, Honesty::Honest, Fault::Nothing) {
-            Ok(run) => {
-                acknowledged += run.acknowledged;
-                terms += run.terms;
-                changes += run.changes;
-                calls += run.calls;
-                unknown = (unknown.0 + run.unknown, unknown.1 + run.unknown_done);
+        match simulate(seed, FsyncMode::Durable, ClientBug::None) {
+            Ok(stats) => {
+                acknowledged += stats.acknowledged;
+                terms += stats.terms;
+                membership_changes += stats.membership_changes;
+                calls += stats.calls;
+                unknown = (unknown.0 + stats.unknown, unknown.1 + stats.unknown_applied);
             }
             Err(violation) => panic!("RAFT_SIMULATION_SEED={seed}: {violation}"),
         }
     }
     println!(
-        "{} seeds, {acknowledged} commands acknowledged, {terms} terms, {changes} changes of members",
+        "{} seeds, {acknowledged} commands acknowledged, {terms} terms, {membership_changes} membership changes",
         seeds.len()
     );
-    println!("{calls} calls of the ledger, {} of unknown outcome, {} of those done", unknown.0, unknown.1);
-    assert!(acknowledged > seeds.len() * 50, "the runs hardly committed anything: {acknowledged}");
-    assert!(changes > seeds.len() / 4, "the members hardly changed: {changes}");
-    assert!(terms > seeds.len() as u64 * 3, "the runs hardly elected anybody: {terms}");
+    println!("{calls} ledger calls, {} with unknown outcome, of which {} were applied", unknown.0, unknown.1);
+    assert!(acknowledged > seeds.len() * 50, "too few commits: {acknowledged}");
+    assert!(membership_changes > seeds.len() / 4, "too few membership changes: {membership_changes}");
+    assert!(terms > seeds.len() as u64 * 3, "too few elections: {terms}");
 }
 
 #[test]
-fn whatever_nominates_raft_stays_safe_and_recovers() {
-    explore(0, 2);
+fn raft_is_safe_and_live_under_chaos_even_seeds() {
+    run_shard(0, 2);
 }
 
 #[test]
-fn whatever_nominates_raft_stays_safe_and_recovers_on_the_other_seeds() {
-    explore(1, 2);
+fn raft_is_safe_and_live_under_chaos_odd_seeds() {
+    run_shard(1, 2);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn simulation_is_deterministic() {
     for seed in 1_000..1_001 {
         println!("seed {seed}");
-        let first = simulate(seed, Honesty::Honest, Fault::Nothing).unwrap();
-        assert_eq!(simulate(seed, Honesty::Honest, Fault::Nothing).unwrap(), first);
-        assert_ne!(simulate(seed + 100, Honesty::Honest, Fault::Nothing).unwrap().trace, first.trace);
+        let first_run = simulate(seed, FsyncMode::Durable, ClientBug::None).unwrap();
+        assert_eq!(simulate(seed, FsyncMode::Durable, ClientBug::None).unwrap(), first_run);
+        assert_ne!(simulate(seed + 100, FsyncMode::Durable, ClientBug::None).unwrap().trace_hash, first_run.trace_hash);
     }
 }
 
 /// Self-test: the invariant checks detect a disk that loses data after reporting it as synced.
 #[test]
-fn a_lying_disk_is_caught() {
-    let found = (0..40).find_map(|seed| {
-        let lying = || simulate(seed, Honesty::Lying, Fault::Nothing).map_err(|violation| violation.to_string());
-        std::panic::catch_unwind(lying).map_or(Some("a panic".to_owned()), Result::err)
+fn false_fsync_is_detected() {
+    let violation = (0..40).find_map(|seed| {
+        let run_with_lying_disk =
+            || simulate(seed, FsyncMode::Lossy, ClientBug::None).map_err(|violation| violation.to_string());
+        std::panic::catch_unwind(run_with_lying_disk).map_or(Some("a panic".to_owned()), Result::err)
     });
-    println!("{}", found.expect("no seed showed the loss"));
+    println!("{}", violation.expect("some seed should detect the data loss"));
 }
 
 /// Self-test: the history checks detect reads that skip the quorum and retries that use a new request ID.
 #[test]
-fn stale_reads_and_forgotten_ids_are_caught() {
-    for fault in [Fault::StaleReads, Fault::ForgottenIds] {
-        let found = (0..60).find_map(|seed| simulate(seed, Honesty::Honest, fault).err());
-        let violation = found.unwrap_or_else(|| panic!("no seed showed {fault:?}"));
+fn stale_reads_and_duplicate_writes_are_detected() {
+    for fault in [ClientBug::StaleReads, ClientBug::FreshIdOnRetry] {
+        let violation = (0..60).find_map(|seed| simulate(seed, FsyncMode::Durable, fault).err());
+        let violation = violation.unwrap_or_else(|| panic!("no seed detected {fault:?}"));
         assert_eq!(violation.invariant, Invariant::Linearizability, "{violation}");
     }
 }
@@ -252,147 +257,148 @@ fn stale_reads_and_forgotten_ids_are_caught() {
 /// A leader with a stalled disk can still transfer leadership. The other nodes make progress, and nothing is lost when
 /// the disk recovers. Meanwhile the old leader's Raft is blocked, but calls from its election core time out promptly.
 #[test]
-fn a_leader_whose_disk_stalls_can_hand_over() {
-    for seed in 0..from_environment("SEEDS").unwrap_or(4) {
-        plays(seed, stall);
+fn leader_with_stalled_disk_can_transfer_leadership() {
+    for seed in 0..env_u64("SEEDS").unwrap_or(4) {
+        run_scenario(seed, stalled_disk_scenario);
     }
 }
 
-async fn stall(world: World) -> Result<(), Violation> {
-    let first = begin(&world).await?;
-    let mut number = 0;
-    commits(&world, &mut number).await?;
+async fn stalled_disk_scenario(world: World) -> Result<(), Violation> {
+    let leader_group = bootstrap(&world).await?;
+    let mut command_id = 0;
+    commit_some(&world, &mut command_id).await?;
 
     world.set_stalled(0, true);
     // Queue some entries for the stalled disk.
     for _ in 0..20 {
-        number += 1;
-        world.propose(0, number);
+        command_id += 1;
+        world.propose(0, command_id);
         SimRuntime::sleep(TICK).await;
     }
-    first.hand_over(member(1)).await.map_err(no_progress)?;
+    leader_group.transfer_leadership(member(1)).await.map_err(no_progress)?;
     let mut ticks = 0;
     // The old leader cannot even record that it stepped down, because its vote is blocked on the disk.
     while world.leader().is_none_or(|(leader, _)| leader != 1) {
         ticks += 1;
         if ticks > 40 {
-            return Err(no_progress("200 ms after the hand-over node 2 does not lead"));
+            return Err(no_progress("node 2 is not leader 200 ms after the transfer"));
         }
         SimRuntime::sleep(TICK).await;
     }
-    for campaign in [Campaign::PreVote, Campaign::AgreedDeath] {
-        let hung = world.bounded(ELECTION_WAIT, first.campaign(campaign, world.known_leadership(0))).await;
-        assert!(matches!(hung, Some(Err(CampaignError::Hung(_)))), "its Raft hangs: {hung:?}");
+    for campaign in [CampaignKind::PreVote, CampaignKind::AgreedDeath] {
+        let result =
+            world.await_bounded(LOCAL_RAFT_TIMEOUT, leader_group.campaign(campaign, world.known_leadership(0))).await;
+        assert!(matches!(result, Some(Err(CampaignError::Hung(_)))), "expected a Raft timeout, got {result:?}");
     }
-    let hung = world.bounded(ELECTION_WAIT, first.hand_over(member(2))).await;
-    assert!(matches!(hung, Some(Err(HandOverError::Hung(_)))), "its Raft hangs: {hung:?}");
-    commits(&world, &mut number).await?;
+    let result = world.await_bounded(LOCAL_RAFT_TIMEOUT, leader_group.transfer_leadership(member(2))).await;
+    assert!(matches!(result, Some(Err(LeadershipTransferError::Hung(_)))), "expected a Raft timeout, got {result:?}");
+    commit_some(&world, &mut command_id).await?;
 
     world.set_stalled(0, false);
-    ends_well(&world).await
+    wait_for_convergence(&world).await
 }
 
 /// The reason a leader cannot reach a follower.
 #[derive(Clone, Copy, Debug)]
-enum Absence {
+enum OutageKind {
     NeverStarted,
     /// The node is down or in standby, so its port is closed.
     Killed,
     /// The node is partitioned or simulating a failure, so its port accepts requests but never responds.
-    CutOff,
+    Partitioned,
     /// The leader has lost contact with the majority and sends no appends.
-    LeaderIsSilent,
+    LeaderMuted,
 }
 
 /// Retrying without backoff would spin a CPU core while a follower is unreachable, so this test counts the leader's
 /// requests. If the leader sends none, a busy loop is still caught: the simulated runtime panics on a task that never
 /// yields.
 #[test]
-fn who_is_away_is_asked_seldom_and_caught_up_at_once() {
-    for absence in [Absence::LeaderIsSilent, Absence::NeverStarted, Absence::Killed, Absence::CutOff] {
-        println!("{absence:?}");
-        plays(1, |world| stay_away(world, absence));
+fn unreachable_follower_is_retried_with_backoff_and_catches_up() {
+    for outage in [OutageKind::LeaderMuted, OutageKind::NeverStarted, OutageKind::Killed, OutageKind::Partitioned] {
+        println!("{outage:?}");
+        run_scenario(1, |world| follower_outage_scenario(world, outage));
     }
 }
 
-async fn stay_away(world: World, absence: Absence) -> Result<(), Violation> {
-    const MOST_REQUESTS_A_SECOND: usize = 30;
+async fn follower_outage_scenario(world: World, outage: OutageKind) -> Result<(), Violation> {
+    const MAX_REQUESTS_PER_SECOND: usize = 30;
     let (leader, follower) = (0, 2);
-    let first = match absence {
-        Absence::NeverStarted => begin_with(&world, NODES - 1).await?,
-        _ => begin(&world).await?,
+    let leader_group = match outage {
+        OutageKind::NeverStarted => bootstrap_partial(&world, NODES - 1).await?,
+        _ => bootstrap(&world).await?,
     };
-    let mut number = 0;
-    commits(&world, &mut number).await?;
+    let mut command_id = 0;
+    commit_some(&world, &mut command_id).await?;
 
-    match absence {
-        Absence::NeverStarted => {}
-        Absence::Killed => world.crash(follower),
-        Absence::CutOff => world.isolate(follower, true),
-        Absence::LeaderIsSilent => first.set_silent(true),
+    match outage {
+        OutageKind::NeverStarted => {}
+        OutageKind::Killed => world.crash(follower),
+        OutageKind::Partitioned => world.isolate(follower, true),
+        OutageKind::LeaderMuted => leader_group.set_silent(true),
     }
-    world.propose(leader, number + 1);
-    let before = world.requests(leader, follower);
+    world.propose(leader, command_id + 1);
+    let before = world.request_count(leader, follower);
     SimRuntime::sleep(Duration::from_secs(2)).await;
-    let requests = world.requests(leader, follower) - before;
-    assert!(requests <= 2 * MOST_REQUESTS_A_SECOND, "{requests} requests in 2 s");
+    let requests = world.request_count(leader, follower) - before;
+    assert!(requests <= 2 * MAX_REQUESTS_PER_SECOND, "{requests} requests in 2 s");
 
-    match absence {
-        Absence::NeverStarted | Absence::Killed => world.start(follower).await,
-        Absence::CutOff => world.heal_network(),
-        Absence::LeaderIsSilent => first.set_silent(false),
+    match outage {
+        OutageKind::NeverStarted | OutageKind::Killed => world.start(follower).await,
+        OutageKind::Partitioned => world.heal_network(),
+        OutageKind::LeaderMuted => leader_group.set_silent(false),
     }
     // A request sent during the partition may take up to one second to time out.
-    let in_time = if let Absence::CutOff = absence { 1_200 } else { 200 };
-    SimRuntime::sleep(Duration::from_millis(in_time)).await;
+    let catch_up_ms = if let OutageKind::Partitioned = outage { 1_200 } else { 200 };
+    SimRuntime::sleep(Duration::from_millis(catch_up_ms)).await;
     assert_eq!(world.last_log(follower), world.last_log(leader));
-    ends_well(&world).await
+    wait_for_convergence(&world).await
 }
 
 /// Runs a scenario with reliable disks and panics on any violation.
-fn plays<F: Future<Output = Result<(), Violation>>>(seed: u64, story: impl FnOnce(World) -> F) {
-    let world = World::new(seed, Honesty::Honest);
-    let told = SimRuntime::with_seed(seed).block_on(async {
-        let end = story(world.clone()).await;
-        end.map_err(|violation| format!("{violation}\n{}", world.describe()))
+fn run_scenario<F: Future<Output = Result<(), Violation>>>(seed: u64, scenario: impl FnOnce(World) -> F) {
+    let world = World::new(seed, FsyncMode::Durable);
+    let result = SimRuntime::with_seed(seed).block_on(async {
+        let outcome = scenario(world.clone()).await;
+        outcome.map_err(|violation| format!("{violation}\n{}", world.describe()))
     });
-    told.unwrap_or_else(|seen| panic!("seed {seed}: {seen}"));
+    result.unwrap_or_else(|details| panic!("seed {seed}: {details}"));
 }
 
 /// Starts the initial members and bootstraps the cluster on the first one. Returns that node's group.
-async fn begin(world: &World) -> Result<Group<SimRuntime>, Violation> {
-    begin_with(world, NODES).await
+async fn bootstrap(world: &World) -> Result<RaftGroup<SimRuntime>, Violation> {
+    bootstrap_partial(world, NODES).await
 }
 
-/// Like [`begin`], but starts only `started` nodes. The others are still members.
-async fn begin_with(world: &World, started: usize) -> Result<Group<SimRuntime>, Violation> {
-    for index in 0..started {
+/// Like [`bootstrap`], but starts only `node_count` nodes. The others are still members.
+async fn bootstrap_partial(world: &World, node_count: usize) -> Result<RaftGroup<SimRuntime>, Violation> {
+    for index in 0..node_count {
         world.start(index).await;
     }
-    let (first, _) = world.running(0).expect("it was started");
-    first.initialise(members()).await.map_err(no_progress)?;
-    Ok(first)
+    let (group, _) = world.running_group(0).expect("the first node should be running");
+    group.initialize(members()).await.map_err(no_progress)?;
+    Ok(group)
 }
 
 /// Waits until all nodes have converged.
-async fn ends_well(world: &World) -> Result<(), Violation> {
+async fn wait_for_convergence(world: &World) -> Result<(), Violation> {
     for _ in 0..HEAL_TICKS {
         SimRuntime::sleep(TICK).await;
         world.check()?;
-        if world.check_end().is_ok() {
+        if world.check_final_state().is_ok() {
             return Ok(());
         }
     }
-    world.check_end()
+    world.check_final_state()
 }
 
 /// Proposes commands until more than ten are acknowledged.
-async fn commits(world: &World, number: &mut u64) -> Result<(), Violation> {
+async fn commit_some(world: &World, command_id: &mut u64) -> Result<(), Violation> {
     let before = world.acknowledged().len();
     for _ in 0..HEAL_TICKS {
         if let Some((leader, _)) = world.leader() {
-            *number += 1;
-            world.propose(leader, *number);
+            *command_id += 1;
+            world.propose(leader, *command_id);
         }
         SimRuntime::sleep(TICK).await;
         world.check()?;
@@ -400,9 +406,9 @@ async fn commits(world: &World, number: &mut u64) -> Result<(), Violation> {
             return Ok(());
         }
     }
-    Err(no_progress("nothing is committed"))
+    Err(no_progress("no commands were committed"))
 }
 
-fn no_progress(seen: impl std::fmt::Display) -> Violation {
-    Violation::new(Invariant::Progress, seen.to_string())
+fn no_progress(details: impl std::fmt::Display) -> Violation {
+    Violation::new(Invariant::Progress, details.to_string())
 }

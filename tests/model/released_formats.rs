@@ -11,24 +11,28 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::election::{Campaign, ElectionMessage, Finding};
-use image_cloud_base::protocol::election_cause::Cause;
-use image_cloud_base::protocol::frame::{Hello, Lane, NodeFrame, Purpose, Refusal, Welcome};
-use image_cloud_base::protocol::inbox::{LetterAction, LetterState, Matter};
+use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
+use image_cloud_base::protocol::election_cause::ElectionCause;
+use image_cloud_base::protocol::frame::{
+    ConnectionKind, HandshakeRejection, Hello, HelloResponse, NodeFrame, RaftLane,
+};
+use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::ledger::{
-    self, Answer, Caller, Done, Expectation, KvOperation, KvResult, Refused, RefusedWhy,
+    self, Caller, CommandOutput, CommandRejection, CommandResult, Expectation, KvOperation, KvResult, LedgerError,
 };
 use image_cloud_base::protocol::rights::ImageAction;
-use image_cloud_base::protocol::share_links::LinkAction;
+use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{Admission, UserCommand};
 use image_cloud_base::protocol::{backup, codec};
-use image_cloud_core::ledger::{Kept, Ledger, Letters, Links, Resets};
+use image_cloud_core::ledger::{InboxTable, KeyResets, Ledger, OfferBlobs, ShareLinkTable};
 use image_cloud_node::raft::Replica;
-use image_cloud_node::raft::messages::{Append, Appended, AskForVote, NotTransferred, Response, Transfer, Voted};
-use image_cloud_node::raft::state::State;
+use image_cloud_node::raft::messages::{
+    AppendRequest, AppendResponse, RequestVoteRequest, RequestVoteResponse, Response, TransferError, TransferRequest,
+};
+use image_cloud_node::raft::state::ReplicatedState;
 use image_cloud_node::raft::types::{Command, Entry, LogId, Payload, SnapshotMeta, StoredMembership, Vote};
 use serde::Serialize;
 use serde_json::Value;
@@ -36,16 +40,16 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 
 /// Each released cluster version, the length of its fixture log, and the output of `client hash` at the end of that
 /// log.
-const RELEASED: [(u16, u64, &str); 2] = [
+const RELEASED_VERSIONS: [(u16, u64, &str); 2] = [
     (7, 50, "1616a1060fb5048d01656ce7d98f6ca75da84ec42e7ad54cc8bd30ce0c5ebe2e"),
     (8, 45, "262aeab0f8b86883ddda37a17eb162e9864ab6c8dfcd39d145c50b06cb2f6548"),
 ];
 
-fn fixture(level: u16, name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/levels/{level}/{name}"))
+fn fixture(version: u16, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/levels/{version}/{name}"))
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
         text
@@ -53,27 +57,30 @@ fn hexadecimal(bytes: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn logs_and_backups_of_released_levels_are_read() {
-    for (level, length, hash) in RELEASED {
+async fn released_logs_and_backups_are_readable() {
+    for (version, length, hash) in RELEASED_VERSIONS {
         let directory = tempfile::tempdir().unwrap();
-        let log = directory.path().join("raft/log");
-        fs::create_dir_all(&log).unwrap();
-        fs::copy(fixture(level, "log.wal"), log.join("00000000000000000001.wal")).unwrap();
-        let replayed = Replica::of_stopped(MemberId::from(1), &directory.path().join("raft")).await.unwrap();
-        assert_eq!((replayed.state().level().0, replayed.position.length), (level, length));
-        assert_eq!(hexadecimal(&codec::hash(replayed.state()).unwrap()), hash, "level {level}");
+        let log_dir = directory.path().join("raft/log");
+        fs::create_dir_all(&log_dir).unwrap();
+        fs::copy(fixture(version, "log.wal"), log_dir.join("00000000000000000001.wal")).unwrap();
+        let replayed = Replica::load_offline(MemberId::from(1), &directory.path().join("raft")).await.unwrap();
+        assert_eq!((replayed.state().cluster_version().0, replayed.position.length), (version, length));
+        assert_eq!(to_hex(&codec::hash(replayed.state()).unwrap()), hash, "cluster version {version}");
 
-        let backup = fs::read(fixture(level, "cluster.icb")).unwrap();
+        let backup = fs::read(fixture(version, "cluster.icb")).unwrap();
         let (_, snapshot) = backup::read(&backup).unwrap();
-        assert_eq!(codec::encode_snapshot(replayed.state()).unwrap(), snapshot, "level {level}");
-        let restored = State::from_snapshot(snapshot).unwrap();
-        assert_eq!(codec::encode_snapshot(&restored).unwrap(), snapshot, "level {level}");
+        assert_eq!(codec::encode_snapshot(replayed.state()).unwrap(), snapshot, "cluster version {version}");
+        let restored = ReplicatedState::from_snapshot(snapshot).unwrap();
+        assert_eq!(codec::encode_snapshot(&restored).unwrap(), snapshot, "cluster version {version}");
 
         let upgraded = [replayed.state().clone(), restored].map(|mut state| {
-            state.apply(length + 1, Command::Level(Level::NEWEST), &mut Vec::new());
+            state.apply(length + 1, Command::Level(ClusterVersion::NEWEST), &mut Vec::new());
             state
         });
-        assert_eq!(upgraded[0], upgraded[1], "level {level}: the log and the snapshot give the same upgraded state");
+        assert_eq!(
+            upgraded[0], upgraded[1],
+            "cluster version {version}: the log and the snapshot should upgrade to the same state"
+        );
     }
 }
 
@@ -83,48 +90,52 @@ async fn logs_and_backups_of_released_levels_are_read() {
 fn raft_messages_keep_their_released_encoding() {
     let member = |node| MemberId { node: NodeId(node), incarnation: Incarnation(300 + u64::from(node)) };
     let (vote, committed) = (Vote::new(3, member(2)), Vote::new_committed(2, member(1)));
-    let log = LogId::new_term_index(2, 700);
-    let entry = Entry { log_id: log, payload: Payload::Normal(Command::ProveLeadership) };
-    let ask = |is_transfer| encoded(&AskForVote { vote, last_log: Some(log), is_transfer });
-    let changed = NotTransferred::VoteChanged { expected: committed, actual: vote };
-    let not_flushed = NotTransferred::LogNotFlushed { expected: Some(log), actual: None };
-    let empty = Append { vote: committed, previous: Some(log), entries: Vec::new(), committed: None };
-    let one_entry = Append { vote: committed, previous: None, entries: vec![entry], committed: Some(log) };
+    let log_id = LogId::new_term_index(2, 700);
+    let entry = Entry { log_id, payload: Payload::Normal(Command::ProveLeadership) };
+    let vote_request = |is_transfer| encode_hex(&RequestVoteRequest { vote, last_log: Some(log_id), is_transfer });
+    let vote_changed = TransferError::VoteChanged { expected: committed, actual: vote };
+    let not_flushed = TransferError::LogNotFlushed { expected: Some(log_id), actual: None };
+    let empty = AppendRequest { vote: committed, previous: Some(log_id), entries: Vec::new(), committed: None };
+    let one_entry = AppendRequest { vote: committed, previous: None, entries: vec![entry], committed: Some(log_id) };
     let messages = [
-        ("vote", encoded(&vote)),
-        ("committed vote", encoded(&committed)),
-        ("log id", encoded(&log)),
-        ("vote request", ask(false)),
-        ("vote request of a transfer", ask(true)),
-        ("vote response", encoded(&Voted { vote, is_granted: true, last_log: Some(log) })),
-        ("append, empty", encoded(&empty)),
-        ("append, one entry", encoded(&one_entry)),
-        ("appended: success", encoded(&Appended::All)),
-        ("appended: partly", encoded(&Appended::UpTo(Some(log)))),
-        ("appended: conflict", encoded(&Appended::Conflict)),
-        ("appended: higher vote", encoded(&Appended::HigherVote(vote))),
-        ("transfer", encoded(&Transfer { from: committed, to: member(3), last_log: Some(log) })),
-        ("transfer: accepted", encoded(&Ok::<(), NotTransferred>(()))),
-        ("transfer: vote changed", encoded(&Err::<(), _>(changed))),
-        ("transfer: log not flushed", encoded(&Err::<(), _>(not_flushed))),
-        ("snapshot response", encoded(&vote)),
+        ("vote", encode_hex(&vote)),
+        ("committed vote", encode_hex(&committed)),
+        ("log id", encode_hex(&log_id)),
+        ("vote request", vote_request(false)),
+        ("vote request of a transfer", vote_request(true)),
+        ("vote response", encode_hex(&RequestVoteResponse { vote, is_granted: true, last_log: Some(log_id) })),
+        ("append, empty", encode_hex(&empty)),
+        ("append, one entry", encode_hex(&one_entry)),
+        ("appended: success", encode_hex(&AppendResponse::All)),
+        ("appended: partly", encode_hex(&AppendResponse::UpTo(Some(log_id)))),
+        ("appended: conflict", encode_hex(&AppendResponse::Conflict)),
+        ("appended: higher vote", encode_hex(&AppendResponse::HigherVote(vote))),
+        ("transfer", encode_hex(&TransferRequest { from: committed, to: member(3), last_log: Some(log_id) })),
+        ("transfer: accepted", encode_hex(&Ok::<(), TransferError>(()))),
+        ("transfer: vote changed", encode_hex(&Err::<(), _>(vote_changed))),
+        ("transfer: log not flushed", encode_hex(&Err::<(), _>(not_flushed))),
+        ("snapshot response", encode_hex(&vote)),
         (
             "snapshot meta",
-            encoded(&SnapshotMeta { last_log_id: Some(log), last_membership: StoredMembership::default() }),
+            encode_hex(&SnapshotMeta { last_log_id: Some(log_id), last_membership: StoredMembership::default() }),
         ),
     ];
-    let written: String = messages.iter().map(|(name, bytes)| format!("{name}: {bytes}\n")).collect();
-    for (level, ..) in RELEASED {
-        assert_eq!(written, fs::read_to_string(fixture(level, "raft-messages.txt")).unwrap(), "level {level}");
+    let actual: String = messages.iter().map(|(name, bytes)| format!("{name}: {bytes}\n")).collect();
+    for (version, ..) in RELEASED_VERSIONS {
+        assert_eq!(
+            actual,
+            fs::read_to_string(fixture(version, "raft-messages.txt")).unwrap(),
+            "cluster version {version}"
+        );
     }
 }
 
-fn encoded<T: Serialize>(value: &T) -> String {
-    hexadecimal(&codec::encode(value).unwrap())
+fn encode_hex<T: Serialize>(value: &T) -> String {
+    to_hex(&codec::encode(value).unwrap())
 }
 
 /// The `serde` format of each type, keyed by type name.
-type Forms = BTreeMap<String, Value>;
+type FormatRegistry = BTreeMap<String, Value>;
 
 macro_rules! forms_of {
     ($($type:ty),+ $(,)?) => {{
@@ -134,7 +145,7 @@ macro_rules! forms_of {
         tracer.trace_value(&mut samples, &Vote::new(3, MemberId::from(2))).unwrap();
         $(tracer.trace_type::<$type>(&samples).unwrap();)+
         let registry = tracer.registry_unchecked();
-        registry.iter().map(|(name, form)| (name.clone(), serde_json::to_value(form).unwrap())).collect::<Forms>()
+        registry.iter().map(|(name, form)| (name.clone(), serde_json::to_value(form).unwrap())).collect::<FormatRegistry>()
     }};
 }
 
@@ -142,21 +153,21 @@ macro_rules! forms_of {
 /// precede the types that contain them, so that the tracer sees all their variants. `WRITE_FORMS=LEVEL` writes the
 /// fixtures for a new cluster version.
 #[test]
-fn no_form_of_a_released_level_changes() {
+fn released_serde_formats_are_unchanged() {
     let messages = forms_of!(
         Address,
-        Purpose,
-        Lane,
-        Refusal,
+        ConnectionKind,
+        RaftLane,
+        HandshakeRejection,
         NodeState,
-        Cause,
-        Campaign,
-        Finding,
+        ElectionCause,
+        CampaignKind,
+        ProbeVerdict,
         ElectionMessage,
-        KeptRequest,
-        KeptResponse,
+        BlobRequest,
+        BlobResponse,
         Hello,
-        Welcome,
+        HelloResponse,
         NodeFrame,
     );
     let raft = forms_of!(
@@ -167,25 +178,25 @@ fn no_form_of_a_released_level_changes() {
         Admission,
         UserCommand,
         ImageAction,
-        Matter,
-        LetterAction,
-        LinkAction,
-        ledger::Request,
+        InboxItemKind,
+        InboxAction,
+        ShareLinkAction,
+        ledger::LedgerRequest,
         KvResult,
-        RefusedWhy,
-        LetterState,
-        Done,
-        Result<Done, Refused>,
-        Answer,
-        Appended,
-        NotTransferred,
+        LedgerError,
+        InboxItemState,
+        CommandOutput,
+        Result<CommandOutput, CommandRejection>,
+        CommandResult,
+        AppendResponse,
+        TransferError,
         Response,
     );
     let log = forms_of!(
         Address,
-        Cause,
-        Campaign,
-        Finding,
+        ElectionCause,
+        CampaignKind,
+        ProbeVerdict,
         NodeState,
         Caller,
         Expectation,
@@ -193,10 +204,10 @@ fn no_form_of_a_released_level_changes() {
         Admission,
         UserCommand,
         ImageAction,
-        Matter,
-        LetterAction,
-        LinkAction,
-        ledger::Request,
+        InboxItemKind,
+        InboxAction,
+        ShareLinkAction,
+        ledger::LedgerRequest,
         Command,
         Payload,
         Vote,
@@ -208,38 +219,40 @@ fn no_form_of_a_released_level_changes() {
         KvResult,
         Admission,
         ImageAction,
-        LetterState,
-        Matter,
+        InboxItemState,
+        InboxItemKind,
         Ledger,
-        Letters,
-        Kept,
-        Links,
-        Resets
+        InboxTable,
+        OfferBlobs,
+        ShareLinkTable,
+        KeyResets
     );
-    let mut wrong = Vec::new();
-    for (list, forms) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {
-        let path = |level| fixture(level, &format!("{list}.txt"));
-        if let Ok(level) = std::env::var("WRITE_FORMS") {
-            let lines: String = forms.iter().map(|(name, form)| format!("{name}: {form}\n")).collect();
-            fs::write(path(level.parse().unwrap()), lines).unwrap();
+    let mut mismatches = Vec::new();
+    for (group, formats) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {
+        let path = |version| fixture(version, &format!("{group}.txt"));
+        if let Ok(version) = std::env::var("WRITE_FORMS") {
+            let lines: String = formats.iter().map(|(name, format)| format!("{name}: {format}\n")).collect();
+            fs::write(path(version.parse().unwrap()), lines).unwrap();
         }
-        let released = RELEASED.map(|(level, ..)| fs::read_to_string(path(level)).unwrap());
+        let released = RELEASED_VERSIONS.map(|(version, ..)| fs::read_to_string(path(version)).unwrap());
         for line in released.iter().flat_map(|text| text.lines()) {
-            let (name, form) = line.split_once(": ").unwrap();
-            let was = serde_json::from_str(form).unwrap();
-            if !forms.get(name).is_some_and(|is| keeps(&was, is)) {
-                wrong.push(format!("{list}: {name} was {was}\n  and is {:?}", forms.get(name)));
+            let (name, format) = line.split_once(": ").unwrap();
+            let old_format = serde_json::from_str(format).unwrap();
+            if !formats.get(name).is_some_and(|new_format| is_compatible(&old_format, new_format)) {
+                mismatches.push(format!("{group}: {name} changed from {old_format}\n  to {:?}", formats.get(name)));
             }
         }
     }
-    let advice = "leave these types as they were, and put what is new into a new variant at the end of an enum (see `protocol::level`)";
-    assert!(wrong.is_empty(), "{advice}:\n{}", wrong.join("\n"));
+    let hint = "do not change released types; append a new enum variant instead (see `protocol::level`)";
+    assert!(mismatches.is_empty(), "{hint}:\n{}", mismatches.join("\n"));
 }
 
 /// Returns whether a format is unchanged, allowing enums to gain variants with new indexes.
-fn keeps(was: &Value, is: &Value) -> bool {
-    match (was.get("ENUM").and_then(Value::as_object), is.get("ENUM")) {
-        (Some(variants), Some(now)) => variants.iter().all(|(number, variant)| now.get(number) == Some(variant)),
-        _ => was == is,
+fn is_compatible(old_format: &Value, new_format: &Value) -> bool {
+    match (old_format.get("ENUM").and_then(Value::as_object), new_format.get("ENUM")) {
+        (Some(variants), Some(new_variants)) => {
+            variants.iter().all(|(index, variant)| new_variants.get(index) == Some(variant))
+        }
+        _ => old_format == new_format,
     }
 }

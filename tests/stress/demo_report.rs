@@ -2,57 +2,68 @@
 
 use std::fs;
 
-use testkit::demo::{Place, report_schema, told};
-use testkit::schema::fault;
+use testkit::demo::{DemoSandbox, combined_output, report_schema};
+use testkit::schema::find_violation;
 
 #[test]
-fn the_tour_tells_its_story_with_pictures_and_leaves_nothing_behind() {
-    let _shared = testkit::MACHINE.blocking_read();
-    let place = Place::new();
-    let output = place.tour().output().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{}", told(&output));
-    let picture = |name: &str| fs::read(place.out().join(name)).unwrap();
-    for opened in ["3-bob-opens.jpg", "5-bob-opens-again.jpg", "8-mallory-opens.jpg", "10-bob-offline.jpg"] {
-        assert!(picture(opened) == picture("1-photo.jpg"), "{opened} is the photograph, byte for byte");
+fn tour_writes_expected_images_and_cleans_up() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    let output = sandbox.tour_command().output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    let read_image = |name: &str| fs::read(sandbox.output_dir().join(name)).unwrap();
+    for viewed in ["3-bob-opens.jpg", "5-bob-opens-again.jpg", "8-mallory-opens.jpg", "10-bob-offline.jpg"] {
+        assert!(read_image(viewed) == read_image("1-photo.jpg"), "{viewed} should be identical to the original");
     }
     for denied in ["4-bob-denied.png", "6-carol-denied.png", "7-mallory-denied.png"] {
-        assert!(picture(denied) == picture("2-locked.png"), "{denied} is what everybody sees");
+        assert!(read_image(denied) == read_image("2-locked.png"), "{denied} should be the cover image");
     }
-    assert!(picture("9-changed.png") != picture("2-locked.png"));
-    let text = String::from_utf8(output.stdout).unwrap();
-    let page = fs::read_to_string(place.out().join("index.html")).unwrap();
-    let pictures = ["1-photo.jpg", "2-locked.png", "3-bob-opens.jpg", "9-changed.png", "10-bob-offline.jpg"];
-    for told in [text, page] {
-        let places = pictures.map(|name| told.find(name).unwrap_or_else(|| panic!("{name} is missing in\n{told}")));
-        assert!(places.is_sorted(), "{told}");
-        assert!(told.contains("all views of this image are spent") && told.contains("header was altered"), "{told}");
+    assert!(read_image("9-changed.png") != read_image("2-locked.png"));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let page = fs::read_to_string(sandbox.output_dir().join("index.html")).unwrap();
+    let image_names = ["1-photo.jpg", "2-locked.png", "3-bob-opens.jpg", "9-changed.png", "10-bob-offline.jpg"];
+    for narration in [stdout, page] {
+        let positions =
+            image_names.map(|name| narration.find(name).unwrap_or_else(|| panic!("{name} not found in\n{narration}")));
+        assert!(positions.is_sorted(), "{narration}");
+        assert!(
+            narration.contains("all views of this image are spent") && narration.contains("header was altered"),
+            "{narration}"
+        );
     }
-    place.assert_nothing_is_left();
+    sandbox.assert_cleaned_up();
 }
 
 #[test]
-fn readers_who_race_through_failures_overspend_nothing_and_lose_nothing() {
-    let _shared = testkit::MACHINE.blocking_read();
-    let place = Place::new();
-    let output = place.demo(&["--clients", "8", "--requests", "60", "--op", "share"]).output().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{}", told(&output));
-    let text = String::from_utf8(output.stdout).unwrap();
-    let report = place.report();
-    assert_eq!(fault(&report_schema(), &report), None);
+fn racing_views_are_conserved_under_failures() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    let output = sandbox.demo_command(&["--clients", "8", "--requests", "60", "--op", "share"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let report = sandbox.report();
+    assert_eq!(find_violation(&report_schema(), &report), None);
 
-    let rights = |name: &str| report["rights"][name].as_u64().unwrap();
+    let rights_metric = |name: &str| report["rights"][name].as_u64().unwrap();
     for name in ["overspent", "lost", "refused_wrongly", "unanswered", "broken_chains", "revoked", "burnt", "leased"] {
-        assert_eq!(rights(name), 0, "{name}: {}", report["rights"]);
+        assert_eq!(rights_metric(name), 0, "{name}: {}", report["rights"]);
     }
-    assert_eq!(rights("images"), 12, "two owners, six images each");
-    assert_eq!(rights("granted"), rights("left") + rights("spent"));
-    assert!(rights("spent") > 0 && rights("refused") > 0, "{}", report["rights"]);
+    assert_eq!(rights_metric("images"), 12, "expected six images for each of two owners");
+    assert_eq!(rights_metric("granted"), rights_metric("left") + rights_metric("spent"));
+    assert!(rights_metric("spent") > 0 && rights_metric("refused") > 0, "{}", report["rights"]);
     let count = |name: &str| report["by_operation"][name]["count"].as_u64().unwrap();
-    assert_eq!((count("seal"), count("view"), count("refusal")), (12, rights("spent"), rights("refused")));
+    assert_eq!(
+        (count("seal"), count("view"), count("refusal")),
+        (12, rights_metric("spent"), rights_metric("refused"))
+    );
     assert_eq!(count("seal") + count("view") + count("refusal"), 480);
-    assert_eq!(report["verification"]["checked"], 12 + rights("spent"), "every released key has opened its picture");
+    assert_eq!(
+        report["verification"]["checked"],
+        12 + rights_metric("spent"),
+        "every released key should unseal its image"
+    );
     assert_eq!(report["failures"][0]["was_coordinator"], true);
-    assert!(text.contains("Rights: 12 images, ") && text.contains(" 0 overspent, 0 lost; "), "{text}");
-    assert!(fs::read_to_string(place.out().join("report.html")).unwrap().contains("0 overspent, 0 lost"));
-    place.assert_nothing_is_left();
+    assert!(stdout.contains("Rights: 12 images, ") && stdout.contains(" 0 overspent, 0 lost; "), "{stdout}");
+    assert!(fs::read_to_string(sandbox.output_dir().join("report.html")).unwrap().contains("0 overspent, 0 lost"));
+    sandbox.assert_cleaned_up();
 }

@@ -2,9 +2,9 @@
 //! `cargo test` skips this suite.
 //!
 //! Requires Chromium, chromedriver, iproute2, util-linux, and either root or user namespaces. Tests fail if a tool is
-//! missing. Each test must hold the [`testkit::MACHINE`] lock.
+//! missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+#![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod alone;
 mod backup;

@@ -6,12 +6,12 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::{LetterRequest, Presence};
+use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_client::p2p::{Connections, Offered, PeerError, fetch, tls};
+use image_cloud_client::p2p::{IncomingOffer, PeerClients, TransferError, fetch, tls};
 use rustix::process::Signal;
-use testkit::p2p::{NOWHERE, appear, end, make_it_long, person, serve};
-use testkit::{Story, wait_for};
+use testkit::p2p::{UNREACHABLE_ADDRESS, announce_presence, offer_large_file, open_session, serve, signal_and_wait};
+use testkit::{SharingFixture, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -19,110 +19,118 @@ use tokio_rustls::TlsAcceptor;
 /// Kills the leader a quarter of the way through a direct transfer, then kills the relay node during a second, relayed
 /// transfer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_killed_on_the_way_costs_nothing() {
-    let _shared = testkit::MACHINE.read().await;
-    let mut story = Story::on_nodes(3, &["alice", "bob"], "").await;
-    story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let long = make_it_long(&story, 16).await;
+async fn transfer_survives_leader_and_relay_crashes() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let mut story = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
+    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let contents = offer_large_file(&story, 16).await;
     // The file is large enough that the remainder does not fit in the network buffers.
-    let quarter = long.len() as u64 / 4;
+    let quarter = contents.len() as u64 / 4;
     let alice = serve(&story, "alice").await;
-    let bob = person(&story, "bob").await;
-    let fetch_until = async |story: &Story, directory: &str, node: u16| {
-        let offered = Offered::of(&bob.letter(2).await.unwrap(), bob.identity.user()).unwrap();
-        let killed = Once::new();
-        let kill_early = |have| {
-            if have >= quarter {
-                killed.call_once(|| story.cluster.signal(node, Signal::KILL));
+    let bob = open_session(&story, "bob").await;
+    let fetch_and_kill = async |story: &SharingFixture, directory: &str, node: u16| {
+        let offer = IncomingOffer::from_inbox_item(&bob.inbox_item(2).await.unwrap(), bob.identity.user()).unwrap();
+        let kill_once = Once::new();
+        let kill_early = |downloaded| {
+            if downloaded >= quarter {
+                kill_once.call_once(|| story.cluster.signal(node, Signal::KILL));
             }
             ControlFlow::Continue(())
         };
         fs::create_dir(story.path(directory)).unwrap();
-        fetch(&bob, &Connections::default(), &offered, &story.path(directory), &kill_early).await
+        fetch(&bob, &PeerClients::default(), &offer, &story.path(directory), &kill_early).await
     };
 
-    let leader = story.cluster.settled().await.node.0;
-    let place = fetch_until(&story, "direct", leader).await.unwrap();
-    assert!(fs::read(place).unwrap() == long);
-    story.cluster.ended(leader).await;
-    let fetched = story.done("inbox --user alice --all").await;
-    assert!(fetched.contains("fetched"), "{fetched}");
+    let leader = story.cluster.wait_until_stable().await.node.0;
+    let path = fetch_and_kill(&story, "direct", leader).await.unwrap();
+    assert!(fs::read(path).unwrap() == contents);
+    story.cluster.wait_for_exit(leader).await;
+    let inbox = story.run_ok("inbox --user alice --all").await;
+    assert!(inbox.contains("fetched"), "{inbox}");
 
     story.cluster.spawn(leader);
-    story.cluster.settled().await;
+    story.cluster.wait_until_stable().await;
     // Restart Alice's server, since its relay may have been the killed leader.
     drop(alice);
     let _alice = serve(&story, "alice").await;
-    let joining = wait_for("alice waits at a node that runs", async || {
-        let node = bob.letter(2).await.ok()?.letter.presence?.node?.0;
+    let relay_node = wait_for("Alice is connected to a live relay node", async || {
+        let node = bob.inbox_item(2).await.ok()?.letter.presence?.node?.0;
         story.cluster.status(node).await.map(|_| node)
     })
     .await;
-    appear(&story, "alice", Presence { addresses: vec![NOWHERE.parse().unwrap()], node: Some(NodeId(joining)) }).await;
-    let broken = fetch_until(&story, "joined", joining).await.unwrap_err();
-    assert!(matches!(broken, PeerError::NotReached { .. }), "{broken}");
-    let part = fs::read_dir(story.path("joined")).unwrap().next().unwrap().unwrap();
-    assert!(part.metadata().unwrap().len() >= quarter, "{broken}");
-    story.cluster.ended(joining).await;
-    wait_for("alice is reached again", async || {
-        let (code, _, said) = story.client("fetch 2 --user bob -o @joined/").await;
-        assert!(matches!(code, 0 | 4), "{said}");
+    announce_presence(
+        &story,
+        "alice",
+        Presence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(NodeId(relay_node)) },
+    )
+    .await;
+    let error = fetch_and_kill(&story, "joined", relay_node).await.unwrap_err();
+    assert!(matches!(error, TransferError::NotReached { .. }), "{error}");
+    let partial_file = fs::read_dir(story.path("joined")).unwrap().next().unwrap().unwrap();
+    assert!(partial_file.metadata().unwrap().len() >= quarter, "{error}");
+    story.cluster.wait_for_exit(relay_node).await;
+    wait_for("Alice is reachable again", async || {
+        let (code, _, stderr) = story.run_client("fetch 2 --user bob -o @joined/").await;
+        assert!(matches!(code, 0 | 4), "{stderr}");
         (code == 0).then_some(())
     })
     .await;
-    assert!(story.read("joined/locked_photo.png") == long);
+    assert!(story.read("joined/locked_photo.png") == contents);
 }
 
 /// The owner's disk, or a peer with the owner's key, supplies a file that differs from the offer. The recipient
 /// discards it, and the error names the sender.
 #[tokio::test(flavor = "multi_thread")]
-async fn another_file_than_was_offered_is_thrown_away() {
-    let _shared = testkit::MACHINE.read().await;
-    let story = Story::begin(&["alice", "bob"]).await;
-    story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
+async fn mismatched_download_is_discarded() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let story = SharingFixture::start(&["alice", "bob"]).await;
+    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     let alice = serve(&story, "alice").await;
-    let good = story.read("locked_photo.png");
-    let mut altered = good.clone();
-    altered[good.len() / 2] ^= 1;
-    fs::write(story.path("locked_photo.png"), altered).unwrap();
-    let said = story.ends(6, "fetch 1 --user bob -o @bob/").await;
-    assert!(said.contains("alice sent another file than was offered; the copy was deleted"), "{said}");
-    fs::write(story.path("locked_photo.png"), &good[1..]).unwrap();
+    let intact = story.read("locked_photo.png");
+    let mut corrupted = intact.clone();
+    corrupted[intact.len() / 2] ^= 1;
+    fs::write(story.path("locked_photo.png"), corrupted).unwrap();
+    let stderr = story.run_expecting(6, "fetch 1 --user bob -o @bob/").await;
+    assert!(stderr.contains("alice sent another file than was offered; the copy was deleted"), "{stderr}");
+    fs::write(story.path("locked_photo.png"), &intact[1..]).unwrap();
     assert!(
-        story.ends(3, "fetch 1 --user bob -o @bob/").await.contains("alice has moved, changed or deleted the file")
+        story
+            .run_expecting(3, "fetch 1 --user bob -o @bob/")
+            .await
+            .contains("alice has moved, changed or deleted the file")
     );
-    end(alice, Signal::INT).await;
+    signal_and_wait(alice, Signal::INT).await;
 
     // A mock peer that has Alice's key but violates the protocol.
-    let secret = person(&story, "alice").await.signer().secret().clone();
-    let tls = TlsAcceptor::from(Arc::new(tls::answering(&secret).unwrap()));
+    let secret = open_session(&story, "alice").await.signer().secret().clone();
+    let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&secret).unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addresses = vec![listener.local_addr().unwrap().into()];
-    appear(&story, "alice", Presence { addresses, node: None }).await;
-    let head = |bytes: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n").into_bytes();
-    let answers = [
-        [head(good.len() + 1), good.clone(), vec![0]].concat(),
-        [head(good.len() - 1), good[1..].to_vec()].concat(),
+    announce_presence(&story, "alice", Presence { addresses, node: None }).await;
+    let response_head = |bytes: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n").into_bytes();
+    let responses = [
+        [response_head(intact.len() + 1), intact.clone(), vec![0]].concat(),
+        [response_head(intact.len() - 1), intact[1..].to_vec()].concat(),
         b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".to_vec(),
         b"nonsense\r\n\r\n".to_vec(),
-        head(good.len()),
+        response_head(intact.len()),
         Vec::new(),
     ];
-    let count = answers.len();
+    let count = responses.len();
     tokio::spawn(async move {
-        let mut answers = answers.into_iter();
+        let mut responses = responses.into_iter();
         while let Ok((stream, _)) = listener.accept().await {
-            let (tls, answer) = (tls.clone(), answers.next());
+            let (acceptor, response) = (acceptor.clone(), responses.next());
             tokio::spawn(async move {
-                let mut stream = tls.accept(stream).await.unwrap();
+                let mut stream = acceptor.accept(stream).await.unwrap();
                 stream.read_u8().await.unwrap();
-                let answer = answer.unwrap_or_default();
-                stream.write_all(&answer).await.unwrap();
+                let response = response.unwrap_or_default();
+                stream.write_all(&response).await.unwrap();
                 stream.flush().await.unwrap();
                 // Keep the connection open. If a response was started, trickle more bytes.
                 loop {
                     tokio::time::sleep(Duration::from_millis(500)).await;
-                    let byte = if answer.is_empty() { &b""[..] } else { b"x" };
+                    let byte = if response.is_empty() { &b""[..] } else { b"x" };
                     if stream.write_all(byte).await.and(stream.flush().await).is_err() {
                         return;
                     }
@@ -130,40 +138,41 @@ async fn another_file_than_was_offered_is_thrown_away() {
             });
         }
     });
-    for number in 0..count {
-        let said = story.ends(6, "fetch 1 --user bob -o @bob/").await;
-        assert!(said.contains("alice "), "{number}: {said}");
-        println!("{number}: {said}");
-        assert_eq!(fs::read_dir(story.path("bob")).unwrap().count(), 0, "{number}");
+    for case in 0..count {
+        let stderr = story.run_expecting(6, "fetch 1 --user bob -o @bob/").await;
+        assert!(stderr.contains("alice "), "{case}: {stderr}");
+        println!("{case}: {stderr}");
+        assert_eq!(fs::read_dir(story.path("bob")).unwrap().count(), 0, "{case}");
     }
 }
 
 /// Relay connections are exempt from the connection age limit. A relay can be opened only to a user who made an offer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joint_outlives_the_age_limit_of_connections() {
-    let _shared = testkit::MACHINE.read().await;
-    let story = Story::begin_with(&["alice", "bob", "carol"], "[http]\nconnection_s = 1\n").await;
-    story.done("share --no-keep @photo.png --to bob=3 --user alice").await;
+async fn relay_is_exempt_from_connection_age_limit() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let story = SharingFixture::start_with_config(&["alice", "bob", "carol"], "[http]\nconnection_s = 1\n").await;
+    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     let (alice, bob, carol) =
-        (person(&story, "alice").await, person(&story, "bob").await, person(&story, "carol").await);
-    let node = alice.cluster.any_node(alice.signer()).await.unwrap();
+        (open_session(&story, "alice").await, open_session(&story, "bob").await, open_session(&story, "carol").await);
+    let node = alice.cluster.pick_relay_node(alice.signer()).await.unwrap();
     let presence = Presence { addresses: Vec::new(), node: Some(node) };
-    alice.write(&LetterRequest::Appear(presence)).await.unwrap();
-    let refused = carol.cluster.joint(carol.signer(), node, Some(1)).await.unwrap_err();
-    assert_eq!(refused.refusal(), Some(ProblemCode::NotFound), "{refused}");
-    let waiting = alice.cluster.joint(alice.signer(), node, None);
-    let (waiting, calling) = tokio::join!(waiting, bob.cluster.joint(bob.signer(), node, Some(1)));
-    let (mut waiting, mut calling) = (waiting.unwrap(), calling.unwrap());
+    alice.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
+    let error = carol.cluster.open_relay(carol.signer(), node, Some(1)).await.unwrap_err();
+    assert_eq!(error.problem_code(), Some(ProblemCode::NotFound), "{error}");
+    let owner_connect = alice.cluster.open_relay(alice.signer(), node, None);
+    let (owner_stream, recipient_stream) =
+        tokio::join!(owner_connect, bob.cluster.open_relay(bob.signer(), node, Some(1)));
+    let (mut owner_stream, mut recipient_stream) = (owner_stream.unwrap(), recipient_stream.unwrap());
     // Ordinary connections are closed at twice the age limit.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let mut heard = [0; 5];
-    calling.write_all(b"hello").await.unwrap();
-    waiting.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"hello");
-    waiting.write_all(b"there").await.unwrap();
-    calling.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"there");
+    let mut buffer = [0; 5];
+    recipient_stream.write_all(b"hello").await.unwrap();
+    owner_stream.read_exact(&mut buffer).await.unwrap();
+    assert_eq!(&buffer, b"hello");
+    owner_stream.write_all(b"there").await.unwrap();
+    recipient_stream.read_exact(&mut buffer).await.unwrap();
+    assert_eq!(&buffer, b"there");
     // Closing one side is propagated to the other.
-    drop(waiting);
-    assert_eq!(calling.read(&mut heard).await.unwrap_or_default(), 0);
+    drop(owner_stream);
+    assert_eq!(recipient_stream.read(&mut buffer).await.unwrap_or_default(), 0);
 }

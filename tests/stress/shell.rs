@@ -9,8 +9,8 @@ use testkit::wait::eventually;
 
 /// Ctrl-C interrupts only the running command, and the command history is saved for the next session.
 #[tokio::test(flavor = "multi_thread")]
-async fn in_a_terminal_ctrl_c_leads_back_to_the_prompt() {
-    let _shared = testkit::MACHINE.read().await;
+async fn ctrl_c_returns_to_prompt() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let cluster = TestCluster::single("").await;
     let directory = cluster.directory();
     let mut terminal = Command::new("script");
@@ -19,38 +19,38 @@ async fn in_a_terminal_ctrl_c_leads_back_to_the_prompt() {
     terminal.env("CLOUD_NODES", cluster.url(1)).env("CLOUD_KEYS", directory.join("keys")).env("TERM", "xterm");
     terminal.current_dir(&directory).env_remove("RUST_LOG");
     let mut terminal = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut keys, mut screen) = (terminal.stdin.take().unwrap(), terminal.stdout.take().unwrap());
-    let shown = Arc::new(Mutex::new(String::new()));
+    let (mut stdin, mut stdout) = (terminal.stdin.take().unwrap(), terminal.stdout.take().unwrap());
+    let output = Arc::new(Mutex::new(String::new()));
     let reader = std::thread::spawn({
-        let shown = shown.clone();
+        let output = output.clone();
         move || {
             let mut bytes = [0; 4096];
-            while let Ok(count @ 1..) = screen.read(&mut bytes) {
-                shown.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
+            while let Ok(count @ 1..) = stdout.read(&mut bytes) {
+                output.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
             }
         }
     });
     // Waits for `text` and consumes the output through it, so that it is not matched again.
-    let wait = |text: &str| {
+    let expect_output = |text: &str| {
         eventually(text, || {
-            let mut shown = shown.lock().unwrap();
-            let end = shown.find(text)? + text.len();
-            shown.drain(..end);
+            let mut output = output.lock().unwrap();
+            let end = output.find(text)? + text.len();
+            output.drain(..end);
             Some(())
         });
     };
     // On a loaded machine, the first prompt may not show the leader yet.
-    wait("> ");
-    keys.write_all(b"stat\t--wat\t\r").unwrap();
-    wait("[COORDINATOR]");
-    keys.write_all(b"\x03").unwrap();
-    wait("node 1 leads> ");
+    expect_output("> ");
+    stdin.write_all(b"stat\t--wat\t\r").unwrap();
+    expect_output("[COORDINATOR]");
+    stdin.write_all(b"\x03").unwrap();
+    expect_output("node 1 leads> ");
     // Type both lines before the first command finishes.
-    keys.write_all(b"leader\rleader -o json\r").unwrap();
-    wait("node 1 in term 1");
-    wait("{\"term\":1");
-    wait("node 1 leads> ");
-    keys.write_all(b"\x04").unwrap();
+    stdin.write_all(b"leader\rleader -o json\r").unwrap();
+    expect_output("node 1 in term 1");
+    expect_output("{\"term\":1");
+    expect_output("node 1 leads> ");
+    stdin.write_all(b"\x04").unwrap();
     assert!(terminal.wait().unwrap().success());
     reader.join().unwrap();
     let history = std::fs::read_to_string(directory.join("keys/history")).unwrap();

@@ -17,13 +17,13 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     // Sync the ancestors even if this call created none, since the process that created them may have been killed
     // before syncing. An ancestor that is on another device or is unreadable must have existed already.
     let path = fs::canonicalize(path)?;
-    let disk = fs::metadata(&path)?.dev();
-    for above in path.ancestors().skip(1) {
-        let directory = match File::open(above) {
+    let device = fs::metadata(&path)?.dev();
+    for ancestor in path.ancestors().skip(1) {
+        let directory = match File::open(ancestor) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
-            opened => opened?,
+            result => result?,
         };
-        if directory.metadata()?.dev() != disk {
+        if directory.metadata()?.dev() != device {
             break;
         }
         directory.sync_all()?;
@@ -37,19 +37,19 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the directory cannot be created or inspected.
 pub fn create_private_directory(path: &Path) -> io::Result<bool> {
-    const OTHERS: u32 = 0o077;
+    const GROUP_OTHER_BITS: u32 = 0o077;
     create_directory(path)?;
     let mode = fs::metadata(path)?.mode();
-    if mode & OTHERS == 0 {
+    if mode & GROUP_OTHER_BITS == 0 {
         return Ok(true);
     }
     // Some file systems silently ignore the new mode, so read it back.
-    let _ = fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS));
-    Ok(fs::metadata(path)?.mode() & OTHERS == 0)
+    let _ = fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_OTHER_BITS));
+    Ok(fs::metadata(path)?.mode() & GROUP_OTHER_BITS == 0)
 }
 
 /// Syncs the parent directory of a file that was created, renamed or removed.
-pub fn sync_name(path: &Path) -> io::Result<()> {
+pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }

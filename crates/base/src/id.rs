@@ -49,8 +49,8 @@ impl FromStr for Incarnation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let has_digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = u64::from_str_radix(text, 16).ok().filter(|_| has_digits);
+        let is_valid_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = u64::from_str_radix(text, 16).ok().filter(|_| is_valid_hex);
         number.map(Incarnation).ok_or_else(|| format!("\"{}\" is not an incarnation", text.escape_debug()))
     }
 }
@@ -218,7 +218,7 @@ pub(crate) use hexadecimal_id;
 hexadecimal_id!(
     /// Identifies one logical client request across retries: 32 hexadecimal digits or a UUID, optionally quoted.
     RequestId, 16, "a request id", r#"^"?([0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12})"?$"#,
-    digits_of_request_id
+    normalize_request_id
 );
 hexadecimal_id!(
     /// Identifies a cluster's ledger: the BLAKE3-256 hash of its initial membership, including the random incarnations.
@@ -247,15 +247,16 @@ hexadecimal_id!(
 
 /// Strips surrounding quotes and UUID dashes from a request ID. Most clients generate UUIDs, and the `Idempotency-Key`
 /// specification quotes the value.
-fn digits_of_request_id(text: &str) -> Cow<'_, str> {
-    let bare = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
-    let has_dash = |place| matches!(place, 8 | 13 | 18 | 23);
-    let is_uuid = bare.len() == 36 && bare.bytes().enumerate().all(|(place, byte)| (byte == b'-') == has_dash(place));
-    if is_uuid { bare.replace('-', "").into() } else { bare.into() }
+fn normalize_request_id(text: &str) -> Cow<'_, str> {
+    let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+    let is_dash_position = |index| matches!(index, 8 | 13 | 18 | 23);
+    let is_uuid = unquoted.len() == 36
+        && unquoted.bytes().enumerate().all(|(index, byte)| (byte == b'-') == is_dash_position(index));
+    if is_uuid { unquoted.replace('-', "").into() } else { unquoted.into() }
 }
 
 impl KeyId {
-    pub fn of(cluster_key: &[u8; 32]) -> KeyId {
+    pub fn from_key(cluster_key: &[u8; 32]) -> KeyId {
         let hash = blake3::derive_key("image-cloud 2026 cluster key id v1", cluster_key);
         KeyId(*hash.first_chunk().expect("a hash has 32 bytes"))
     }
@@ -266,14 +267,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_has_the_precision_that_is_printed() {
+    fn load_is_rounded_to_display_precision() {
         assert_eq!(Load::from(0.504).to_string(), "0.50");
         assert_eq!(Load::from(f64::NAN), Load::from_hundredths(0));
         assert_eq!(f64::from(Load::from_hundredths(1234)), 12.34);
     }
 
     #[test]
-    fn request_ids_round_trip_and_other_texts_are_refused() {
+    fn request_id_round_trips_and_rejects_invalid_input() {
         let id = RequestId([7; 16]);
         assert_eq!(id.to_string().parse(), Ok(id));
         assert!("+7070707070707070707070707070707".parse::<RequestId>().is_err());
@@ -287,13 +288,13 @@ mod tests {
 
     /// Near misses of the UUID and quoted forms must be rejected.
     #[test]
-    fn a_request_id_may_be_a_uuid_and_in_quotes() {
+    fn request_id_accepts_uuid_and_quoted_forms() {
         let id = "0123456789abcdef0123456789abcdef".parse::<RequestId>().unwrap();
         let uuid = "01234567-89ab-cdef-0123-456789abcdef";
         for form in [uuid.to_owned(), uuid.to_uppercase(), format!("\"{uuid}\""), format!("\"{id}\"")] {
             assert_eq!(form.parse(), Ok(id), "{form}");
         }
-        let wrong = [
+        let invalid_inputs = [
             "\"",
             "\"\"",
             &format!("\"{id}"),
@@ -302,15 +303,15 @@ mod tests {
             "01234567-89ab-cdef-0123-456789abcde-",
             "01234567-89ab-cdef-0123456789abcdef",
         ];
-        for wrong in wrong {
-            assert!(wrong.parse::<RequestId>().is_err(), "{wrong}");
+        for input in invalid_inputs {
+            assert!(input.parse::<RequestId>().is_err(), "{input}");
         }
         assert!(format!("\"{}\"", UserId([7; 32])).parse::<UserId>().is_err(), "other ids have one form");
     }
 
     /// Many JSON parsers lose precision on 64-bit integers.
     #[test]
-    fn an_incarnation_is_a_text_in_json() {
+    fn incarnation_serializes_as_json_string() {
         let incarnation = Incarnation(u64::MAX - 1);
         let json = serde_json::to_string(&incarnation).unwrap();
         assert_eq!(json, "\"fffffffffffffffe\"");

@@ -19,6 +19,7 @@ macro_rules! verbose {
 }
 
 pub mod config;
+mod deprecated;
 pub mod fs;
 pub mod id;
 pub mod identity;

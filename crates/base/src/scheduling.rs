@@ -9,19 +9,19 @@ use thread_priority::{
 };
 
 /// The lowest priority. A thread with this niceness gets only otherwise idle CPU time.
-const LOWEST: i32 = 19;
+const MAX_NICENESS: i32 = 19;
 
 /// Switches the calling thread to `SCHED_BATCH` (see sched(7)) without changing its niceness. Best effort: a failure
 /// only reduces throughput.
-pub fn bulk() {
+pub fn set_batch_scheduling() {
     // On Linux, `None` means the calling thread, not its process.
     let niceness = rustix::process::getpriority_process(None).unwrap_or(0);
     set_batch_policy(niceness);
 }
 
 /// Switches the calling thread to `SCHED_BATCH` at the lowest priority, so that it yields to all other threads.
-pub fn bulk_in_the_background() {
-    set_batch_policy(LOWEST);
+pub fn set_background_scheduling() {
+    set_batch_policy(MAX_NICENESS);
 }
 
 fn set_batch_policy(niceness: i32) {
@@ -42,9 +42,9 @@ mod tests {
     /// Background threads must yield to all others, while other batch threads keep their priority.
     #[test]
     fn only_background_threads_get_the_lowest_priority() {
-        let policy_after = |prepare: fn()| {
+        let policy_after = |configure: fn()| {
             std::thread::spawn(move || {
-                prepare();
+                configure();
                 let policy = thread_priority::thread_schedule_policy().unwrap();
                 (policy, rustix::process::getpriority_process(None).unwrap())
             })
@@ -52,9 +52,9 @@ mod tests {
             .unwrap()
         };
         let batch = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
-        let (before, niceness) = policy_after(|| {});
-        assert_ne!(before, batch, "the test proves nothing if all threads have this policy");
-        assert_eq!(policy_after(bulk), (batch, niceness));
-        assert_eq!(policy_after(bulk_in_the_background), (batch, LOWEST));
+        let (default_policy, niceness) = policy_after(|| {});
+        assert_ne!(default_policy, batch, "the test proves nothing if all threads have this policy");
+        assert_eq!(policy_after(set_batch_scheduling), (batch, niceness));
+        assert_eq!(policy_after(set_background_scheduling), (batch, MAX_NICENESS));
     }
 }

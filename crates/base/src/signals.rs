@@ -5,71 +5,71 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::time::{Moment, now};
+use crate::time::{MonotonicTime, now};
 
 /// Signals within this window are coalesced. `timeout` sends two signals, one to its command and one to the command's
 /// process group. They are usually milliseconds apart, but can be 100 ms apart on a busy machine. A deliberate second
 /// Ctrl-C takes longer than this window.
-const ONE_SIGNAL: Duration = Duration::from_millis(500);
+const DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
 
 /// The signal that requested a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Interrupt {
+pub enum ShutdownSignal {
     /// Ctrl-C.
     Interrupted,
     /// SIGTERM.
     Terminated,
 }
 
-impl Interrupt {
+impl ShutdownSignal {
     /// Returns the exit code for a process interrupted by this signal.
     pub const fn exit_code(self) -> u8 {
         match self {
-            Interrupt::Interrupted => 130,
-            Interrupt::Terminated => 143,
+            ShutdownSignal::Interrupted => 130,
+            ShutdownSignal::Terminated => 143,
         }
     }
 }
 
 /// A debounced listener for shutdown signals.
 #[derive(Debug)]
-pub struct StopSignals {
+pub struct ShutdownListener {
     interrupt: Signal,
     terminate: Signal,
-    last: Option<Moment>,
+    last_signal_at: Option<MonotonicTime>,
 }
 
-impl StopSignals {
+impl ShutdownListener {
     /// Installs the signal handlers.
     ///
     /// # Errors
     /// Fails if a handler cannot be registered.
-    pub fn listen() -> std::io::Result<StopSignals> {
+    pub fn listen() -> std::io::Result<ShutdownListener> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        Ok(StopSignals { interrupt, terminate, last: None })
+        Ok(ShutdownListener { interrupt, terminate, last_signal_at: None })
     }
 
     /// Waits for the next signal, skipping duplicates within the debounce window.
-    pub async fn next(&mut self) -> Interrupt {
+    pub async fn next(&mut self) -> ShutdownSignal {
         loop {
-            let came = tokio::select! {
-                _ = self.interrupt.recv() => Interrupt::Interrupted,
-                _ = self.terminate.recv() => Interrupt::Terminated,
+            let received = tokio::select! {
+                _ = self.interrupt.recv() => ShutdownSignal::Interrupted,
+                _ = self.terminate.recv() => ShutdownSignal::Terminated,
             };
-            if is_another(&mut self.last, now()) {
-                return came;
+            if debounce(&mut self.last_signal_at, now()) {
+                return received;
             }
         }
     }
 }
 
 /// Records a signal at `now` and returns true, unless it falls within the debounce window of the previous one.
-fn is_another(last: &mut Option<Moment>, now: Moment) -> bool {
-    let is_another = last.is_none_or(|last| now.since(last) >= ONE_SIGNAL);
-    if is_another {
-        *last = Some(now);
+fn debounce(last_signal_at: &mut Option<MonotonicTime>, now: MonotonicTime) -> bool {
+    let is_new = last_signal_at.is_none_or(|last_signal_at| now.since(last_signal_at) >= DEBOUNCE_WINDOW);
+    if is_new {
+        *last_signal_at = Some(now);
     }
-    is_another
+    is_new
 }
 
 #[cfg(test)]
@@ -77,9 +77,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_within_half_a_second_count_as_one() {
-        let mut last = None;
-        let mut came = |milliseconds| is_another(&mut last, Moment::from_millis(milliseconds));
-        assert_eq!([1000, 1003, 1400, 1500, 1503].map(&mut came), [true, false, false, true, false]);
+    fn signals_within_debounce_window_are_coalesced() {
+        let mut last_signal_at = None;
+        let mut signal_at = |milliseconds| debounce(&mut last_signal_at, MonotonicTime::from_millis(milliseconds));
+        assert_eq!([1000, 1003, 1400, 1500, 1503].map(&mut signal_at), [true, false, false, true, false]);
     }
 }

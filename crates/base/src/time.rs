@@ -12,41 +12,41 @@ use serde::{Deserialize, Serialize};
 /// are not comparable, so no decision depends on one sent by another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Moment(pub u64);
+pub struct MonotonicTime(pub u64);
 
-impl Moment {
+impl MonotonicTime {
     /// Creates a time `milliseconds` after the origin, for tests and simulations.
     pub const fn from_millis(milliseconds: u64) -> Self {
-        Moment(milliseconds * 1000)
+        MonotonicTime(milliseconds * 1000)
     }
 
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
-    pub fn since(self, earlier: Moment) -> Duration {
+    pub fn since(self, earlier: MonotonicTime) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 }
 
-impl Add<Duration> for Moment {
-    type Output = Moment;
+impl Add<Duration> for MonotonicTime {
+    type Output = MonotonicTime;
 
-    fn add(self, duration: Duration) -> Moment {
-        Moment(self.0.saturating_add(duration.as_micros() as u64))
+    fn add(self, duration: Duration) -> MonotonicTime {
+        MonotonicTime(self.0.saturating_add(duration.as_micros() as u64))
     }
 }
 
-impl Sub<Duration> for Moment {
-    type Output = Moment;
+impl Sub<Duration> for MonotonicTime {
+    type Output = MonotonicTime;
 
-    fn sub(self, duration: Duration) -> Moment {
-        Moment(self.0.saturating_sub(duration.as_micros() as u64))
+    fn sub(self, duration: Duration) -> MonotonicTime {
+        MonotonicTime(self.0.saturating_sub(duration.as_micros() as u64))
     }
 }
 
 /// Returns the current monotonic time.
 #[expect(clippy::disallowed_methods, reason = "this file is where the clock is read")]
-pub fn now() -> Moment {
+pub fn now() -> MonotonicTime {
     static START: OnceLock<Instant> = OnceLock::new();
-    Moment(START.get_or_init(Instant::now).elapsed().as_micros() as u64)
+    MonotonicTime(START.get_or_init(Instant::now).elapsed().as_micros() as u64)
 }
 
 /// Returns this machine's wall-clock time in Unix milliseconds, which may be wrong.
@@ -55,27 +55,27 @@ pub fn now() -> Moment {
 /// nodes check signatures, expiry and leases against the [`MajorityClock`](image_cloud_core::ledger::MajorityClock).
 #[expect(clippy::disallowed_methods, reason = "this file is where the clock is read")]
 pub fn unix_millis() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
 }
 
 /// Formats a timestamp in the local time zone, e.g. `2026-11-21 18:49:09 CET`.
-pub fn local_date(unix_ms: u64) -> String {
-    formatted(unix_ms, "%Y-%m-%d %H:%M:%S %Z", local_zone())
+pub fn format_local(unix_ms: u64) -> String {
+    format_timestamp(unix_ms, "%Y-%m-%d %H:%M:%S %Z", local_zone())
 }
 
 /// Formats a timestamp in the local time zone with milliseconds, e.g. `2026-11-21 18:49:09.123 CET`.
-pub fn local_moment(unix_ms: u64) -> String {
-    formatted(unix_ms, "%Y-%m-%d %H:%M:%S%.3f %Z", local_zone())
+pub fn format_local_millis(unix_ms: u64) -> String {
+    format_timestamp(unix_ms, "%Y-%m-%d %H:%M:%S%.3f %Z", local_zone())
 }
 
 /// Formats the local time of day, e.g. `18:49:09.123 CET`.
-pub fn local_time_of_day(unix_ms: u64) -> String {
-    formatted(unix_ms, "%H:%M:%S%.3f %Z", local_zone())
+pub fn format_local_time(unix_ms: u64) -> String {
+    format_timestamp(unix_ms, "%H:%M:%S%.3f %Z", local_zone())
 }
 
 /// Formats a timestamp in UTC, for users who may be in another time zone, e.g. `2026-11-21 17:49:09 UTC`.
-pub fn utc_date(unix_ms: u64) -> String {
-    formatted(unix_ms, "%Y-%m-%d %H:%M:%S %Z", TimeZone::UTC)
+pub fn format_utc(unix_ms: u64) -> String {
+    format_timestamp(unix_ms, "%Y-%m-%d %H:%M:%S %Z", TimeZone::UTC)
 }
 
 fn local_zone() -> TimeZone {
@@ -83,9 +83,12 @@ fn local_zone() -> TimeZone {
     TimeZone::try_system().unwrap_or(TimeZone::UTC)
 }
 
-fn formatted(unix_ms: u64, form: &str, zone: TimeZone) -> String {
-    let moment = i64::try_from(unix_ms).ok().and_then(|at| Timestamp::from_millisecond(at).ok());
-    moment.map_or_else(|| "beyond the year 9999".to_owned(), |moment| moment.to_zoned(zone).strftime(form).to_string())
+fn format_timestamp(unix_ms: u64, pattern: &str, zone: TimeZone) -> String {
+    let timestamp = i64::try_from(unix_ms).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok());
+    timestamp.map_or_else(
+        || "beyond the year 9999".to_owned(),
+        |timestamp| timestamp.to_zoned(zone).strftime(pattern).to_string(),
+    )
 }
 
 #[cfg(test)]
@@ -93,13 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_name_their_time_zone() {
+    fn timestamps_include_time_zone() {
         let berlin = || TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        let date = |at, zone| formatted(at, "%Y-%m-%d %H:%M:%S %Z", zone);
-        assert_eq!(date(1_700_000_000_123, berlin()), "2023-11-14 23:13:20 CET");
-        assert_eq!(date(1_690_000_000_000, berlin()), "2023-07-22 06:26:40 CEST");
-        assert_eq!(date(u64::MAX, berlin()), "beyond the year 9999");
-        assert_eq!(utc_date(1_700_000_000_123), "2023-11-14 22:13:20 UTC");
-        assert_eq!(formatted(3_723_004, "%H:%M:%S%.3f %Z", TimeZone::UTC), "01:02:03.004 UTC");
+        let format_in = |millis, zone| format_timestamp(millis, "%Y-%m-%d %H:%M:%S %Z", zone);
+        assert_eq!(format_in(1_700_000_000_123, berlin()), "2023-11-14 23:13:20 CET");
+        assert_eq!(format_in(1_690_000_000_000, berlin()), "2023-07-22 06:26:40 CEST");
+        assert_eq!(format_in(u64::MAX, berlin()), "beyond the year 9999");
+        assert_eq!(format_utc(1_700_000_000_123), "2023-11-14 22:13:20 UTC");
+        assert_eq!(format_timestamp(3_723_004, "%H:%M:%S%.3f %Z", TimeZone::UTC), "01:02:03.004 UTC");
     }
 }

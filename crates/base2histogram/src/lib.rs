@@ -18,14 +18,14 @@ const BUCKETS: usize = 65;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; BUCKETS],
-    of: PhantomData<T>,
+    marker: PhantomData<T>,
 }
 
 impl<T> Histogram<T> {
     /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
-        Self { counts: [0; BUCKETS], of: PhantomData }
+        Self { counts: [0; BUCKETS], marker: PhantomData }
     }
 
     /// Records `value` once.
@@ -45,14 +45,14 @@ impl<T> Histogram<T> {
         self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Returns the lower bound of the bucket that contains `share` (0 to 1), or 0 if the histogram is empty.
+    /// Returns the lower bound of the bucket that contains `quantile` (0 to 1), or 0 if the histogram is empty.
     #[must_use]
-    pub fn percentile(&self, share: f64) -> u64 {
-        let rank = (share.clamp(0.0, 1.0) * self.total() as f64).ceil().max(1.0) as u64;
-        let mut seen = 0u64;
+    pub fn percentile(&self, quantile: f64) -> u64 {
+        let rank = (quantile.clamp(0.0, 1.0) * self.total() as f64).ceil().max(1.0) as u64;
+        let mut cumulative = 0u64;
         for (bucket, count) in self.counts.iter().enumerate() {
-            seen = seen.saturating_add(*count);
-            if seen >= rank {
+            cumulative = cumulative.saturating_add(*count);
+            if cumulative >= rank {
                 return if bucket == 0 { 0 } else { 1 << (bucket - 1) };
             }
         }
@@ -140,7 +140,7 @@ mod tests {
 
     /// Percentiles are accurate to within a factor of two across the entire `u64` range.
     #[test]
-    fn percentiles_are_the_lower_ends_of_powers_of_two() {
+    fn percentiles_round_down_to_powers_of_two() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!((histogram.total(), histogram.percentile(0.5)), (0, 0));
         histogram.record_n(0, 10);

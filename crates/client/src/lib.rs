@@ -18,6 +18,7 @@
 extern crate image_cloud_base;
 
 pub mod api;
+mod deprecated;
 pub mod jobs;
 pub mod keystore;
 pub mod observe;
@@ -27,8 +28,9 @@ pub mod sharing;
 pub mod web;
 
 pub use api::{
-    AttemptError, CHANGE_SLACK, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, FailTarget,
-    LinkFaults, LookedUp, NodeAddress, NodeReport, Signer, Value, Watch, confirmed_coordinator,
+    AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, FailTarget, KeyLookup,
+    LinkFaults, MEMBERSHIP_CHANGE_TIMEOUT, NodeAddress, NodeReport, Signer, VersionedValue, Watch,
+    confirmed_coordinator,
 };
-pub use jobs::{Answer, Attempt, Job, Ownership, PlacedBy, RequestFailed, Work};
+pub use jobs::{Attempt, Job, JobError, JobOutput, JobSpec, Ownership, PlacedBy};
 pub use sharing::{SealedFile, audit};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::{Load, RequestId};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 /// A completed job.
 #[derive(Clone, Debug)]
-pub struct Done {
+pub struct CompletedJob {
     /// The output PNG.
     pub image: Bytes,
     /// Time from admission to completion.
@@ -59,27 +59,27 @@ pub enum Admission<A> {
 
 /// Tracks and admits one node's jobs. `A` is the response type, which must be cheap to clone.
 #[derive(Debug)]
-pub struct Jobs<A> {
+pub struct AdmissionController<A> {
     settings: Settings,
     queued: u32,
     running: u32,
     reserved_bytes: u64,
     accepted: u64,
-    done: u64,
-    refused: u64,
-    repeated: u64,
-    smoothed: f64,
-    smoothed_at: Moment,
-    mean_job: Duration,
+    completed: u64,
+    rejected: u64,
+    cache_hits: u64,
+    smoothed_load: f64,
+    smoothed_at: MonotonicTime,
+    mean_job_time: Duration,
     in_progress: BTreeSet<RequestId>,
-    answers: BTreeMap<RequestId, (A, u64)>,
-    oldest_first: VecDeque<RequestId>,
-    answer_bytes: u64,
+    cache: BTreeMap<RequestId, (A, u64)>,
+    eviction_queue: VecDeque<RequestId>,
+    cached_bytes: u64,
 }
 
 /// Job counters for status reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct JobCounters {
     /// Jobs currently queued.
     pub queued: u32,
     /// Jobs currently running.
@@ -94,48 +94,49 @@ pub struct Counters {
     pub repeated: u64,
 }
 
-impl<A: Clone> Jobs<A> {
+impl<A: Clone> AdmissionController<A> {
     /// Creates a controller with no jobs.
-    pub fn new(settings: Settings, now: Moment) -> Self {
-        Jobs {
-            smoothed: settings.simulated_load,
+    pub fn new(settings: Settings, now: MonotonicTime) -> Self {
+        AdmissionController {
+            smoothed_load: settings.simulated_load,
             settings,
             queued: 0,
             running: 0,
             reserved_bytes: 0,
             accepted: 0,
-            done: 0,
-            refused: 0,
-            repeated: 0,
+            completed: 0,
+            rejected: 0,
+            cache_hits: 0,
             smoothed_at: now,
-            mean_job: Duration::from_millis(10),
+            mean_job_time: Duration::from_millis(10),
             in_progress: BTreeSet::new(),
-            answers: BTreeMap::new(),
-            oldest_first: VecDeque::new(),
-            answer_bytes: 0,
+            cache: BTreeMap::new(),
+            eviction_queue: VecDeque::new(),
+            cached_bytes: 0,
         }
     }
 
     /// Tries to admit a job with an image of `bytes` bytes. Each admitted job must end with exactly one call to
-    /// [`Jobs::finish`].
-    pub fn offer(&mut self, now: Moment, id: RequestId, bytes: u64) -> Admission<A> {
-        if let Some((answer, _)) = self.answers.get(&id) {
-            self.repeated += 1;
-            return Admission::Repeated(answer.clone());
+    /// [`AdmissionController::finish`].
+    pub fn try_admit(&mut self, now: MonotonicTime, id: RequestId, bytes: u64) -> Admission<A> {
+        if let Some((response, _)) = self.cache.get(&id) {
+            self.cache_hits += 1;
+            return Admission::Repeated(response.clone());
         }
         if self.in_progress.contains(&id) {
             return Admission::InProgress;
         }
         let limit = self.settings.workers * (1 + self.settings.waiting_per_worker);
-        let full = self.queued + self.running >= limit;
+        let is_queue_full = self.queued + self.running >= limit;
         // A sole job is always admitted regardless of size. The per-image size limit is enforced elsewhere.
-        let over = self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;
-        if full || over {
-            self.refused += 1;
-            let bound = if full { "jobs waiting" } else { "memory for images" };
-            return Admission::Busy(Busy { retry_after: self.drain_time(), bound });
+        let is_over_memory_limit =
+            self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;
+        if is_queue_full || is_over_memory_limit {
+            self.rejected += 1;
+            let bound = if is_queue_full { "jobs waiting" } else { "memory for images" };
+            return Admission::Busy(Busy { retry_after: self.retry_delay(), bound });
         }
-        self.observe(now);
+        self.update_smoothed_load(now);
         self.in_progress.insert(id);
         self.queued += 1;
         self.accepted += 1;
@@ -144,28 +145,35 @@ impl<A: Clone> Jobs<A> {
     }
 
     /// Records that a worker started a queued job.
-    pub fn start(&mut self, now: Moment) {
-        self.observe(now);
+    pub fn start(&mut self, now: MonotonicTime) {
+        self.update_smoothed_load(now);
         self.queued = self.queued.saturating_sub(1);
         self.running += 1;
     }
 
-    /// Ends an admitted job and releases its `bytes`. `phase` is the phase that the job reached. `answer` holds the
+    /// Ends an admitted job and releases its `bytes`. `phase` is the phase that the job reached. `response` holds the
     /// response and its size in bytes, and is cached for retries.
-    pub fn finish(&mut self, now: Moment, id: RequestId, bytes: u64, phase: Phase, answer: Option<(A, u64)>) {
-        self.observe(now);
+    pub fn finish(
+        &mut self,
+        now: MonotonicTime,
+        id: RequestId,
+        bytes: u64,
+        phase: JobPhase,
+        response: Option<(A, u64)>,
+    ) {
+        self.update_smoothed_load(now);
         self.in_progress.remove(&id);
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes);
         match phase {
-            Phase::Queued => self.queued = self.queued.saturating_sub(1),
-            Phase::Running { took } => {
+            JobPhase::Queued => self.queued = self.queued.saturating_sub(1),
+            JobPhase::Running { took } => {
                 self.running = self.running.saturating_sub(1);
-                self.mean_job = (self.mean_job * 15 + took) / 16;
+                self.mean_job_time = (self.mean_job_time * 15 + took) / 16;
             }
         }
-        if let Some((answer, size)) = answer {
-            self.done += 1;
-            self.keep(id, answer, size);
+        if let Some((response, size)) = response {
+            self.completed += 1;
+            self.cache_response(id, response, size);
         }
     }
 
@@ -186,19 +194,19 @@ impl<A: Clone> Jobs<A> {
     }
 
     /// The smoothed load, in jobs per worker.
-    pub fn load(&mut self, now: Moment) -> Load {
-        self.observe(now);
-        Load::from(self.smoothed)
+    pub fn load(&mut self, now: MonotonicTime) -> Load {
+        self.update_smoothed_load(now);
+        Load::from(self.smoothed_load)
     }
 
-    pub fn counters(&self) -> Counters {
-        Counters {
+    pub fn counters(&self) -> JobCounters {
+        JobCounters {
             queued: self.queued,
             running: self.running,
             accepted: self.accepted,
-            done: self.done,
-            refused: self.refused,
-            repeated: self.repeated,
+            done: self.completed,
+            refused: self.rejected,
+            repeated: self.cache_hits,
         }
     }
 
@@ -207,31 +215,31 @@ impl<A: Clone> Jobs<A> {
     }
 
     /// Updates the moving average, weighting the instantaneous load by the time since the last update.
-    fn observe(&mut self, now: Moment) {
+    fn update_smoothed_load(&mut self, now: MonotonicTime) {
         let elapsed = now.since(self.smoothed_at).as_secs_f64();
         let weight = 1.0 - (-elapsed / self.settings.smoothing.as_secs_f64().max(1e-6)).exp();
-        self.smoothed += (self.instant_load() - self.smoothed) * weight;
+        self.smoothed_load += (self.instant_load() - self.smoothed_load) * weight;
         self.smoothed_at = now;
     }
 
     /// Retry delay for a rejected client: half the estimated time to drain the current jobs, clamped to between 10 ms
     /// and 1 s.
-    fn drain_time(&self) -> Duration {
-        let waiting = self.mean_job * (self.queued + self.running) / self.settings.workers.max(1);
-        (waiting / 2).clamp(Duration::from_millis(10), Duration::from_secs(1))
+    fn retry_delay(&self) -> Duration {
+        let backlog = self.mean_job_time * (self.queued + self.running) / self.settings.workers.max(1);
+        (backlog / 2).clamp(Duration::from_millis(10), Duration::from_secs(1))
     }
 
-    fn keep(&mut self, id: RequestId, answer: A, size: u64) {
+    fn cache_response(&mut self, id: RequestId, response: A, size: u64) {
         if size > self.settings.repeat_bytes {
             return;
         }
-        self.answers.insert(id, (answer, size));
-        self.oldest_first.push_back(id);
-        self.answer_bytes += size;
-        while self.answer_bytes > self.settings.repeat_bytes {
-            let Some(oldest) = self.oldest_first.pop_front() else { break };
-            if let Some((_, size)) = self.answers.remove(&oldest) {
-                self.answer_bytes -= size;
+        self.cache.insert(id, (response, size));
+        self.eviction_queue.push_back(id);
+        self.cached_bytes += size;
+        while self.cached_bytes > self.settings.repeat_bytes {
+            let Some(oldest) = self.eviction_queue.pop_front() else { break };
+            if let Some((_, size)) = self.cache.remove(&oldest) {
+                self.cached_bytes -= size;
             }
         }
     }
@@ -239,7 +247,7 @@ impl<A: Clone> Jobs<A> {
 
 /// The phase that an admitted job was in when it ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum JobPhase {
     /// Never started, because the client disconnected or the upload failed.
     Queued,
     /// Started by a worker.
@@ -253,7 +261,7 @@ pub enum Phase {
 mod tests {
     use super::*;
 
-    fn jobs() -> Jobs<&'static str> {
+    fn controller() -> AdmissionController<&'static str> {
         let settings = Settings {
             workers: 2,
             waiting_per_worker: 1,
@@ -262,77 +270,85 @@ mod tests {
             simulated_load: 0.0,
             smoothing: Duration::from_millis(500),
         };
-        Jobs::new(settings, Moment(0))
+        AdmissionController::new(settings, MonotonicTime(0))
     }
 
     fn id(number: u8) -> RequestId {
         RequestId([number; 16])
     }
 
-    const RUNNING: Phase = Phase::Running { took: Duration::from_millis(10) };
+    const RUNNING: JobPhase = JobPhase::Running { took: Duration::from_millis(10) };
 
     #[test]
-    fn a_job_over_the_limit_is_refused_at_once_and_counted() {
-        let mut jobs = jobs();
+    fn job_over_limit_is_rejected_and_counted() {
+        let mut jobs = controller();
         for number in 0..4 {
-            assert_eq!(jobs.offer(Moment(0), id(number), 10), Admission::Admitted);
+            assert_eq!(jobs.try_admit(MonotonicTime(0), id(number), 10), Admission::Admitted);
         }
-        let Admission::Busy(busy) = jobs.offer(Moment(0), id(9), 10) else { panic!("a fifth job was admitted") };
+        let Admission::Busy(busy) = jobs.try_admit(MonotonicTime(0), id(9), 10) else {
+            panic!("a fifth job was admitted")
+        };
         assert!(busy.retry_after >= Duration::from_millis(10) && busy.bound == "jobs waiting");
-        jobs.finish(Moment(1), id(0), 10, Phase::Queued, None);
-        assert_eq!(jobs.offer(Moment(1), id(9), 10), Admission::Admitted);
+        jobs.finish(MonotonicTime(1), id(0), 10, JobPhase::Queued, None);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(9), 10), Admission::Admitted);
         assert_eq!(jobs.counters().refused, 1);
     }
 
     #[test]
     fn memory_is_reserved_at_admission_but_a_single_job_always_fits() {
-        let mut jobs = jobs();
-        assert_eq!(jobs.offer(Moment(0), id(1), 5000), Admission::Admitted);
-        assert!(matches!(jobs.offer(Moment(0), id(2), 1), Admission::Busy(Busy { bound: "memory for images", .. })));
-        jobs.finish(Moment(1), id(1), 5000, Phase::Queued, None);
-        assert_eq!(jobs.offer(Moment(1), id(2), 1), Admission::Admitted);
+        let mut jobs = controller();
+        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 5000), Admission::Admitted);
+        assert!(matches!(
+            jobs.try_admit(MonotonicTime(0), id(2), 1),
+            Admission::Busy(Busy { bound: "memory for images", .. })
+        ));
+        jobs.finish(MonotonicTime(1), id(1), 5000, JobPhase::Queued, None);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(2), 1), Admission::Admitted);
     }
 
     #[test]
-    fn an_answer_counts_until_it_is_sent() {
-        let mut jobs = jobs();
+    fn response_holds_memory_until_sent() {
+        let mut jobs = controller();
         jobs.begin_sending(1000);
-        assert!(matches!(jobs.offer(Moment(0), id(1), 1), Admission::Busy(Busy { bound: "memory for images", .. })));
+        assert!(matches!(
+            jobs.try_admit(MonotonicTime(0), id(1), 1),
+            Admission::Busy(Busy { bound: "memory for images", .. })
+        ));
         jobs.end_sending(1000);
-        assert_eq!(jobs.offer(Moment(1), id(1), 1), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(1), 1), Admission::Admitted);
     }
 
     #[test]
-    fn a_repeated_id_gets_the_same_answer_and_no_second_job() {
-        let mut jobs = jobs();
-        assert_eq!(jobs.offer(Moment(0), id(1), 1), Admission::Admitted);
-        assert_eq!(jobs.offer(Moment(0), id(1), 1), Admission::InProgress);
-        jobs.start(Moment(1));
-        jobs.finish(Moment(2), id(1), 1, RUNNING, Some(("first", 60)));
-        assert_eq!(jobs.offer(Moment(3), id(1), 1), Admission::Repeated("first"));
+    fn duplicate_request_gets_cached_response() {
+        let mut jobs = controller();
+        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 1), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 1), Admission::InProgress);
+        jobs.start(MonotonicTime(1));
+        jobs.finish(MonotonicTime(2), id(1), 1, RUNNING, Some(("first", 60)));
+        assert_eq!(jobs.try_admit(MonotonicTime(3), id(1), 1), Admission::Repeated("first"));
         assert_eq!(jobs.counters().done, 1);
     }
 
     #[test]
-    fn the_oldest_answers_are_dropped_first() {
-        let mut jobs = jobs();
+    fn oldest_responses_are_evicted_first() {
+        let mut jobs = controller();
         for number in 1..=2 {
-            jobs.offer(Moment(0), id(number), 1);
-            jobs.start(Moment(0));
-            jobs.finish(Moment(0), id(number), 1, RUNNING, Some(("kept", 60)));
+            jobs.try_admit(MonotonicTime(0), id(number), 1);
+            jobs.start(MonotonicTime(0));
+            jobs.finish(MonotonicTime(0), id(number), 1, RUNNING, Some(("kept", 60)));
         }
-        assert_eq!(jobs.offer(Moment(1), id(1), 1), Admission::Admitted);
-        assert_eq!(jobs.offer(Moment(1), id(2), 1), Admission::Repeated("kept"));
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(1), 1), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(2), 1), Admission::Repeated("kept"));
     }
 
     #[test]
-    fn the_load_is_jobs_per_worker_smoothed_over_half_a_second() {
-        let mut jobs = jobs();
-        jobs.offer(Moment(0), id(1), 1);
-        jobs.start(Moment(0));
+    fn load_is_smoothed_jobs_per_worker() {
+        let mut jobs = controller();
+        jobs.try_admit(MonotonicTime(0), id(1), 1);
+        jobs.start(MonotonicTime(0));
         assert_eq!(jobs.pressure().to_string(), "0.50");
-        assert_eq!(jobs.load(Moment(0)).to_string(), "0.00");
-        assert_eq!(jobs.load(Moment::from_millis(500)).to_string(), "0.32");
-        assert_eq!(jobs.load(Moment::from_millis(10_000)).to_string(), "0.50");
+        assert_eq!(jobs.load(MonotonicTime(0)).to_string(), "0.00");
+        assert_eq!(jobs.load(MonotonicTime::from_millis(500)).to_string(), "0.32");
+        assert_eq!(jobs.load(MonotonicTime::from_millis(10_000)).to_string(), "0.50");
     }
 }

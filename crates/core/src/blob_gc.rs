@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// How long a new upload may stay unreferenced while its owner creates the offer or share link.
@@ -23,9 +23,9 @@ pub const QUARANTINE_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 pub struct UnreferencedBlob {
     pub hash: FileHash,
     /// When the blob was last uploaded, offered or restored from quarantine.
-    pub modified: Date,
+    pub modified: UnixMillis,
     /// When its last offer or share link was explicitly withdrawn.
-    pub withdrawn: Option<Date>,
+    pub withdrawn: Option<UnixMillis>,
     pub is_quarantined: bool,
 }
 
@@ -47,7 +47,7 @@ pub struct Collector {
 struct Timer {
     /// Identifies this quarantine period: another node that shares the directory may restore the blob and quarantine it
     /// again.
-    modified: Date,
+    modified: UnixMillis,
     elapsed_ms: u64,
 }
 
@@ -55,7 +55,7 @@ impl Collector {
     /// Runs one collection over all unreferenced blobs. `elapsed` is the running time since the previous one.
     pub fn step(
         &mut self,
-        now: Date,
+        now: UnixMillis,
         elapsed: Duration,
         blobs: &[UnreferencedBlob],
     ) -> Vec<(UnreferencedBlob, Action)> {
@@ -84,12 +84,16 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
     const DAY: Duration = Duration::from_secs(24 * 3600);
-    const UPLOADED: UnreferencedBlob =
-        UnreferencedBlob { hash: FileHash([1; 32]), modified: Date(HOUR_MS), withdrawn: None, is_quarantined: false };
+    const UPLOADED: UnreferencedBlob = UnreferencedBlob {
+        hash: FileHash([1; 32]),
+        modified: UnixMillis(HOUR_MS),
+        withdrawn: None,
+        is_quarantined: false,
+    };
     const QUARANTINED: UnreferencedBlob = UnreferencedBlob { is_quarantined: true, ..UPLOADED };
 
     fn action(collector: &mut Collector, now_ms: u64, elapsed: Duration, blob: UnreferencedBlob) -> Option<Action> {
-        collector.step(Date(now_ms), elapsed, &[blob]).pop().map(|(_, action)| action)
+        collector.step(UnixMillis(now_ms), elapsed, &[blob]).pop().map(|(_, action)| action)
     }
 
     #[test]
@@ -105,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantine_lasts_seven_days_of_running_time_whatever_the_clock_says() {
+    fn quarantine_lasts_seven_days_of_uptime_regardless_of_wall_clock() {
         let mut collector = Collector::default();
         for day in 0..7 {
             assert_eq!(action(&mut collector, u64::MAX, DAY, QUARANTINED), None, "day {day}");
@@ -119,16 +123,16 @@ mod tests {
         action(&mut collector, 0, DAY, QUARANTINED);
         action(&mut collector, 0, 6 * DAY, QUARANTINED);
 
-        let restored_by_another_node = UnreferencedBlob { modified: Date(5 * HOUR_MS), ..QUARANTINED };
+        let restored_by_another_node = UnreferencedBlob { modified: UnixMillis(5 * HOUR_MS), ..QUARANTINED };
         assert_eq!(action(&mut collector.clone(), 0, 2 * DAY, restored_by_another_node), None);
-        collector.step(Date(0), DAY, &[]);
+        collector.step(UnixMillis(0), DAY, &[]);
         assert_eq!(action(&mut collector, 0, 2 * DAY, QUARANTINED), None);
     }
 
     #[test]
     fn a_withdrawn_blob_is_deleted_unless_it_was_uploaded_again() {
         let decide = |withdrawn_ms, blob| {
-            let blob = UnreferencedBlob { withdrawn: Some(Date(withdrawn_ms)), ..blob };
+            let blob = UnreferencedBlob { withdrawn: Some(UnixMillis(withdrawn_ms)), ..blob };
             action(&mut Collector::default(), 3 * HOUR_MS, Duration::ZERO, blob)
         };
         assert_eq!(decide(HOUR_MS, UPLOADED), Some(Action::DeleteWithdrawn));

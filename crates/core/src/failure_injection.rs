@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -43,22 +43,22 @@ pub enum Effect {
 
 /// One node's failure injection state machine.
 #[derive(Clone, Debug)]
-pub struct Failures {
+pub struct FailureInjector {
     settings: Settings,
-    random: SmallRng,
-    next_draw: Moment,
-    failed_until: Option<Moment>,
+    rng: SmallRng,
+    next_trial: MonotonicTime,
+    failed_until: Option<MonotonicTime>,
 }
 
-impl Failures {
+impl FailureInjector {
     /// Creates the injector. The first trial runs after one full interval.
-    pub fn new(settings: Settings, seed: u64, now: Moment) -> Self {
-        let next_draw = now + settings.every;
-        Failures { settings, random: SmallRng::seed_from_u64(seed), next_draw, failed_until: None }
+    pub fn new(settings: Settings, seed: u64, now: MonotonicTime) -> Self {
+        let next_trial = now + settings.every;
+        FailureInjector { settings, rng: SmallRng::seed_from_u64(seed), next_trial, failed_until: None }
     }
 
     /// Processes one input and returns the resulting effects.
-    pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
         match input {
             Input::Command(duration) => self.fail(now, duration),
             Input::End => {
@@ -69,27 +69,27 @@ impl Failures {
                 Some(end) if now < end => Vec::new(),
                 Some(_) => {
                     self.failed_until = None;
-                    self.next_draw = now + self.settings.every;
+                    self.next_trial = now + self.settings.every;
                     vec![Effect::Recover]
                 }
-                None => self.draw(now),
+                None => self.maybe_fail(now),
             },
         }
     }
 
-    fn draw(&mut self, now: Moment) -> Vec<Effect> {
-        if !self.settings.random || now < self.next_draw {
+    fn maybe_fail(&mut self, now: MonotonicTime) -> Vec<Effect> {
+        if !self.settings.random || now < self.next_trial {
             return Vec::new();
         }
-        self.next_draw = now + self.settings.every;
-        if !self.random.random_bool(self.settings.probability) {
+        self.next_trial = now + self.settings.every;
+        if !self.rng.random_bool(self.settings.probability) {
             return Vec::new();
         }
-        let duration = self.random.random_range(self.settings.shortest..=self.settings.longest);
+        let duration = self.rng.random_range(self.settings.shortest..=self.settings.longest);
         self.fail(now, duration)
     }
 
-    fn fail(&mut self, now: Moment, duration: Duration) -> Vec<Effect> {
+    fn fail(&mut self, now: MonotonicTime, duration: Duration) -> Vec<Effect> {
         let already_failed = self.failed_until.replace(now + duration).is_some();
         if already_failed { Vec::new() } else { vec![Effect::Fail { duration }] }
     }
@@ -110,47 +110,54 @@ mod tests {
     }
 
     #[test]
-    fn a_command_ends_a_failure_early_and_does_nothing_without_one() {
-        let mut failures = Failures::new(Settings { random: false, ..settings() }, 1, Moment(0));
-        assert_eq!(failures.step(Moment(0), Input::End), []);
-        let five = Duration::from_secs(5);
-        assert_eq!(failures.step(Moment(0), Input::Command(five)), [Effect::Fail { duration: five }]);
-        assert_eq!(failures.step(Moment::from_millis(1000), Input::End), [Effect::Recover]);
-        assert_eq!(failures.step(Moment::from_millis(1010), Input::End), []);
-        assert_eq!(failures.step(Moment::from_millis(5010), Input::Tick), []);
+    fn end_command_recovers_early_and_is_otherwise_a_no_op() {
+        let mut injector = FailureInjector::new(Settings { random: false, ..settings() }, 1, MonotonicTime(0));
+        assert_eq!(injector.step(MonotonicTime(0), Input::End), []);
+        let five_seconds = Duration::from_secs(5);
+        assert_eq!(
+            injector.step(MonotonicTime(0), Input::Command(five_seconds)),
+            [Effect::Fail { duration: five_seconds }]
+        );
+        assert_eq!(injector.step(MonotonicTime::from_millis(1000), Input::End), [Effect::Recover]);
+        assert_eq!(injector.step(MonotonicTime::from_millis(1010), Input::End), []);
+        assert_eq!(injector.step(MonotonicTime::from_millis(5010), Input::Tick), []);
     }
 
     #[test]
-    fn a_command_fails_the_node_once_and_then_it_recovers() {
-        let mut failures = Failures::new(Settings { random: false, ..settings() }, 1, Moment(0));
-        let five = Duration::from_secs(5);
-        assert_eq!(failures.step(Moment(0), Input::Command(five)), [Effect::Fail { duration: five }]);
-        assert_eq!(failures.step(Moment::from_millis(10), Input::Command(five)), []);
-        assert_eq!(failures.step(Moment::from_millis(5000), Input::Tick), []);
-        assert_eq!(failures.step(Moment::from_millis(5010), Input::Tick), [Effect::Recover]);
-        assert_eq!(failures.step(Moment::from_millis(5020), Input::Tick), []);
+    fn repeated_fail_command_extends_failure() {
+        let mut injector = FailureInjector::new(Settings { random: false, ..settings() }, 1, MonotonicTime(0));
+        let five_seconds = Duration::from_secs(5);
+        assert_eq!(
+            injector.step(MonotonicTime(0), Input::Command(five_seconds)),
+            [Effect::Fail { duration: five_seconds }]
+        );
+        assert_eq!(injector.step(MonotonicTime::from_millis(10), Input::Command(five_seconds)), []);
+        assert_eq!(injector.step(MonotonicTime::from_millis(5000), Input::Tick), []);
+        assert_eq!(injector.step(MonotonicTime::from_millis(5010), Input::Tick), [Effect::Recover]);
+        assert_eq!(injector.step(MonotonicTime::from_millis(5020), Input::Tick), []);
     }
 
     #[test]
-    fn one_draw_in_five_fails_the_node_for_ten_to_twenty_seconds() {
-        let (mut draws, mut failed) = (0, 0);
+    fn random_failures_match_configured_probability_and_duration() {
+        let (mut trials, mut failed) = (0, 0);
         for seed in 0..2000 {
-            let mut failures = Failures::new(settings(), seed, Moment(0));
-            assert_eq!(failures.step(Moment::from_millis(29_999), Input::Tick), []);
-            draws += 1;
-            for effect in failures.step(Moment::from_millis(30_000), Input::Tick) {
+            let mut injector = FailureInjector::new(settings(), seed, MonotonicTime(0));
+            assert_eq!(injector.step(MonotonicTime::from_millis(29_999), Input::Tick), []);
+            trials += 1;
+            for effect in injector.step(MonotonicTime::from_millis(30_000), Input::Tick) {
                 let Effect::Fail { duration } = effect else { panic!("{effect:?}") };
                 assert!((10..=20).contains(&duration.as_secs()), "{duration:?}");
                 failed += 1;
             }
         }
-        let share = f64::from(failed) / f64::from(draws);
-        assert!((0.16..0.24).contains(&share), "{share} of the draws failed a node");
+        let failure_rate = f64::from(failed) / f64::from(trials);
+        assert!((0.16..0.24).contains(&failure_rate), "{failure_rate} of the draws failed a node");
     }
 
     #[test]
-    fn a_node_never_fails_at_random_if_that_is_switched_off() {
-        let mut failures = Failures::new(Settings { random: false, probability: 1.0, ..settings() }, 1, Moment(0));
-        assert_eq!(failures.step(Moment::from_millis(90_000), Input::Tick), []);
+    fn random_failures_can_be_disabled() {
+        let mut injector =
+            FailureInjector::new(Settings { random: false, probability: 1.0, ..settings() }, 1, MonotonicTime(0));
+        assert_eq!(injector.step(MonotonicTime::from_millis(90_000), Input::Tick), []);
     }
 }

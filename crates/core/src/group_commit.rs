@@ -6,7 +6,7 @@
 //! that were queued when that batch completed. If they all arrive, one entry serves two groups that would otherwise
 //! alternate. If not, the wait ends after twice the latency of the last entry.
 //!
-//! The writes in one [`Bulk`](image_cloud_base::protocol::kv::Bulk) message count as a single write, because their
+//! The writes in one [`BulkBody`](image_cloud_base::protocol::kv::BulkBody) message count as a single write, because their
 //! clients get their responses together.
 //!
 //! Only one entry is in flight at a time. Pipelining two half-sized entries is no faster, even with hundreds of
@@ -18,13 +18,13 @@
 use std::time::Duration;
 
 /// The leader does not wait if it expects fewer writes than this, so a single client sees no added latency.
-const FEWEST_EXPECTED: usize = 8;
+const MIN_EXPECTED_WRITES: usize = 8;
 
 /// Shorter waits are skipped, because timers have millisecond resolution.
-const SHORTEST_WAIT: Duration = Duration::from_millis(1);
+const MIN_BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// Upper bound on the wait for more writes.
-const LONGEST_WAIT: Duration = Duration::from_millis(5);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The expected size of the next batch and the time to wait for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,18 +34,18 @@ pub struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Returns how much longer to wait for more writes, or `None` to propose immediately. `gathered` is the current
-    /// batch size and `waited` is the time spent waiting so far.
-    pub fn wait(&self, gathered: usize, waited: Duration) -> Option<Duration> {
-        if self.expected < FEWEST_EXPECTED || gathered >= self.expected || self.max_wait < SHORTEST_WAIT {
+    /// Returns how much longer to wait for more writes, or `None` to propose immediately. `batched` is the current
+    /// batch size and `elapsed` is the time spent waiting so far.
+    pub fn wait(&self, batched: usize, elapsed: Duration) -> Option<Duration> {
+        if self.expected < MIN_EXPECTED_WRITES || batched >= self.expected || self.max_wait < MIN_BATCH_DELAY {
             return None;
         }
-        self.max_wait.checked_sub(waited).filter(|left| !left.is_zero())
+        self.max_wait.checked_sub(elapsed).filter(|remaining| !remaining.is_zero())
     }
 
     /// Records a completed entry: its batch size, its latency and the number of writes already queued behind it.
-    pub fn entry_done(&mut self, writes: usize, took: Duration, others: usize) {
-        *self = GroupCommit { expected: writes + others, max_wait: (2 * took).min(LONGEST_WAIT) };
+    pub fn entry_done(&mut self, writes: usize, latency: Duration, queued: usize) {
+        *self = GroupCommit { expected: writes + queued, max_wait: (2 * latency).min(MAX_BATCH_DELAY) };
     }
 }
 
@@ -55,34 +55,34 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn after(writes: usize, took: Duration, waiting: usize) -> GroupCommit {
+    fn after_entry(writes: usize, latency: Duration, queued: usize) -> GroupCommit {
         let mut group_commit = GroupCommit::default();
-        group_commit.entry_done(writes, took, waiting);
+        group_commit.entry_done(writes, latency, queued);
         group_commit
     }
 
     #[test]
-    fn the_leader_does_not_wait_for_a_few_clients() {
+    fn no_delay_with_few_clients() {
         assert_eq!(GroupCommit::default().wait(1, Duration::ZERO), None);
-        assert_eq!(after(1, MS, 0).wait(1, Duration::ZERO), None, "one client alone");
-        assert_eq!(after(3, MS, 4).wait(5, Duration::ZERO), None, "a few");
-        assert_eq!(after(8, MS / 4, 8).wait(8, Duration::ZERO), None, "too short to wait for");
+        assert_eq!(after_entry(1, MS, 0).wait(1, Duration::ZERO), None, "one client alone");
+        assert_eq!(after_entry(3, MS, 4).wait(5, Duration::ZERO), None, "a few");
+        assert_eq!(after_entry(8, MS / 4, 8).wait(8, Duration::ZERO), None, "too short to wait for");
     }
 
     #[test]
-    fn the_leader_waits_for_all_clients_for_twice_the_time_of_the_last_entry() {
-        let group_commit = after(8, 2 * MS, 8);
+    fn waits_up_to_twice_the_last_entry_latency() {
+        let group_commit = after_entry(8, 2 * MS, 8);
         assert_eq!(group_commit.wait(8, Duration::ZERO), Some(4 * MS));
         assert_eq!(group_commit.wait(15, 3 * MS), Some(MS));
         assert_eq!(group_commit.wait(16, MS), None, "all are here");
         assert_eq!(group_commit.wait(15, 4 * MS), None, "the wait is over");
-        assert_eq!(after(8, 1000 * MS, 8).wait(8, Duration::ZERO), Some(LONGEST_WAIT));
+        assert_eq!(after_entry(8, 1000 * MS, 8).wait(8, Duration::ZERO), Some(MAX_BATCH_DELAY));
     }
 
     /// The leader waits only once for clients that stopped writing.
     #[test]
-    fn clients_that_did_not_come_are_not_expected_again() {
-        let mut group_commit = after(32, MS, 32);
+    fn expected_writes_shrink_when_clients_leave() {
+        let mut group_commit = after_entry(32, MS, 32);
         assert!(group_commit.wait(32, Duration::ZERO).is_some());
         group_commit.entry_done(32, MS, 0);
         assert_eq!(group_commit.wait(32, Duration::ZERO), None);

@@ -9,6 +9,7 @@
 pub mod admission;
 pub mod blob_gc;
 pub mod compaction;
+mod deprecated;
 pub mod election;
 pub mod failure_detector;
 pub mod failure_injection;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::network_faults::{FaultError, LinkFault};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -20,13 +20,13 @@ pub enum Direction {
 
 /// The fate of a single message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DeliveryVerdict {
     /// Deliver immediately.
     Pass,
     /// Deliver after a delay.
     Late {
         /// Earliest delivery time.
-        due: Moment,
+        due: MonotonicTime,
     },
     /// Drop silently.
     Drop,
@@ -34,23 +34,23 @@ pub enum Verdict {
 
 /// The faults injected on one node's network links.
 #[derive(Clone, Debug)]
-pub struct Faults {
+pub struct LinkFaultTable {
     /// The fault on the link to each peer, or `None` if the link is healthy.
     links: BTreeMap<NodeId, Option<LinkFault>>,
-    random: SmallRng,
+    rng: SmallRng,
 }
 
-impl Faults {
+impl LinkFaultTable {
     /// Creates a table with a healthy link to each peer.
     pub fn new(peers: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         let links = peers.into_iter().map(|peer| (peer, None)).collect();
-        Faults { links, random: SmallRng::seed_from_u64(seed) }
+        LinkFaultTable { links, rng: SmallRng::seed_from_u64(seed) }
     }
 
     /// Replaces the peer set. Remaining peers keep their faults.
-    pub fn know(&mut self, peers: impl IntoIterator<Item = NodeId>) {
-        let mut before = std::mem::take(&mut self.links);
-        self.links = peers.into_iter().map(|peer| (peer, before.remove(&peer).flatten())).collect();
+    pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+        let mut previous = std::mem::take(&mut self.links);
+        self.links = peers.into_iter().map(|peer| (peer, previous.remove(&peer).flatten())).collect();
     }
 
     /// Replaces all faults atomically.
@@ -62,8 +62,8 @@ impl Faults {
         for fault in faults {
             fault.check()?;
             let peer = fault.peer;
-            let known = || self.links.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-            let link = links.get_mut(&peer).ok_or_else(|| FaultError::UnknownPeer { peer, known: known() })?;
+            let known_peers = || self.links.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+            let link = links.get_mut(&peer).ok_or_else(|| FaultError::UnknownPeer { peer, known: known_peers() })?;
             if link.replace(*fault).is_some() {
                 return Err(FaultError::Twice { peer });
             }
@@ -74,13 +74,13 @@ impl Faults {
     }
 
     /// Returns the active faults, ordered by peer.
-    pub fn standing(&self) -> Vec<LinkFault> {
+    pub fn active_faults(&self) -> Vec<LinkFault> {
         self.links.values().flatten().copied().collect()
     }
 
     /// Whether the link to `peer` is cut in that direction.
-    pub fn cuts(&self, peer: NodeId, direction: Direction) -> bool {
-        self.of(peer).is_some_and(|fault| match direction {
+    pub fn is_cut(&self, peer: NodeId, direction: Direction) -> bool {
+        self.fault_for(peer).is_some_and(|fault| match direction {
             Direction::In => fault.cut_in,
             Direction::Out => fault.cut_out,
         })
@@ -88,22 +88,24 @@ impl Faults {
 
     /// Decides the fate of a message sent or received at `now`. Delay and loss apply only to outbound messages, so a
     /// fault configured on both ends affects each message once.
-    pub fn verdict(&mut self, now: Moment, peer: NodeId, direction: Direction) -> Verdict {
-        if self.cuts(peer, direction) {
-            return Verdict::Drop;
+    pub fn verdict(&mut self, now: MonotonicTime, peer: NodeId, direction: Direction) -> DeliveryVerdict {
+        if self.is_cut(peer, direction) {
+            return DeliveryVerdict::Drop;
         }
-        let Some(fault) = self.of(peer).filter(|_| direction == Direction::Out) else { return Verdict::Pass };
-        if fault.loss > 0.0 && self.random.random_bool(fault.loss) {
-            return Verdict::Drop;
+        let Some(fault) = self.fault_for(peer).filter(|_| direction == Direction::Out) else {
+            return DeliveryVerdict::Pass;
+        };
+        if fault.loss > 0.0 && self.rng.random_bool(fault.loss) {
+            return DeliveryVerdict::Drop;
         }
-        let (shortest, longest) = fault.delays();
-        match longest {
-            Duration::ZERO => Verdict::Pass,
-            _ => Verdict::Late { due: now + self.random.random_range(shortest..=longest) },
+        let (min_delay, max_delay) = fault.delays();
+        match max_delay {
+            Duration::ZERO => DeliveryVerdict::Pass,
+            _ => DeliveryVerdict::Late { due: now + self.rng.random_range(min_delay..=max_delay) },
         }
     }
 
-    fn of(&self, peer: NodeId) -> Option<LinkFault> {
+    fn fault_for(&self, peer: NodeId) -> Option<LinkFault> {
         self.links.get(&peer).copied().flatten()
     }
 }
@@ -112,75 +114,80 @@ impl Faults {
 mod tests {
     use super::*;
 
-    const NOW: Moment = Moment::from_millis(1_000);
-    const TWO: NodeId = NodeId(2);
-    const THREE: NodeId = NodeId(3);
+    const NOW: MonotonicTime = MonotonicTime::from_millis(1_000);
+    const NODE_2: NodeId = NodeId(2);
+    const NODE_3: NodeId = NodeId(3);
 
-    fn with(faults: &[LinkFault]) -> Faults {
-        let mut core = Faults::new([TWO, THREE], 7);
-        core.replace(faults).unwrap();
-        core
+    fn table_with(faults: &[LinkFault]) -> LinkFaultTable {
+        let mut table = LinkFaultTable::new([NODE_2, NODE_3], 7);
+        table.replace(faults).unwrap();
+        table
     }
 
     #[test]
-    fn a_cut_affects_one_direction_of_one_link() {
-        let mut faults = with(&[LinkFault { cut_out: true, ..LinkFault::none(TWO) }]);
-        assert_eq!(faults.verdict(NOW, TWO, Direction::Out), Verdict::Drop);
-        assert_eq!(faults.verdict(NOW, TWO, Direction::In), Verdict::Pass);
-        assert_eq!(faults.verdict(NOW, THREE, Direction::Out), Verdict::Pass);
-        let mut faults = with(&[LinkFault { cut_in: true, ..LinkFault::none(THREE) }]);
-        assert_eq!(faults.verdict(NOW, THREE, Direction::In), Verdict::Drop);
-        assert_eq!(faults.verdict(NOW, THREE, Direction::Out), Verdict::Pass);
+    fn cut_affects_one_direction_of_one_link() {
+        let mut faults = table_with(&[LinkFault { cut_out: true, ..LinkFault::none(NODE_2) }]);
+        assert_eq!(faults.verdict(NOW, NODE_2, Direction::Out), DeliveryVerdict::Drop);
+        assert_eq!(faults.verdict(NOW, NODE_2, Direction::In), DeliveryVerdict::Pass);
+        assert_eq!(faults.verdict(NOW, NODE_3, Direction::Out), DeliveryVerdict::Pass);
+        let mut faults = table_with(&[LinkFault { cut_in: true, ..LinkFault::none(NODE_3) }]);
+        assert_eq!(faults.verdict(NOW, NODE_3, Direction::In), DeliveryVerdict::Drop);
+        assert_eq!(faults.verdict(NOW, NODE_3, Direction::Out), DeliveryVerdict::Pass);
     }
 
     #[test]
-    fn new_faults_replace_all_old_ones_and_an_empty_list_ends_them() {
-        let mut faults = with(&[LinkFault { cut_out: true, ..LinkFault::none(TWO) }]);
-        let slow = LinkFault { delay_ms: 5, ..LinkFault::none(THREE) };
-        faults.replace(&[slow, LinkFault::none(TWO)]).unwrap();
-        assert_eq!(faults.standing(), [slow], "a fault without effect is left out");
-        assert!(!faults.cuts(TWO, Direction::Out));
+    fn replace_overwrites_all_faults_and_empty_list_clears_them() {
+        let mut faults = table_with(&[LinkFault { cut_out: true, ..LinkFault::none(NODE_2) }]);
+        let slow = LinkFault { delay_ms: 5, ..LinkFault::none(NODE_3) };
+        faults.replace(&[slow, LinkFault::none(NODE_2)]).unwrap();
+        assert_eq!(faults.active_faults(), [slow], "a fault without effect is left out");
+        assert!(!faults.is_cut(NODE_2, Direction::Out));
         faults.replace(&[]).unwrap();
-        assert_eq!(faults.standing(), []);
-        assert_eq!(faults.verdict(NOW, THREE, Direction::Out), Verdict::Pass);
+        assert_eq!(faults.active_faults(), []);
+        assert_eq!(faults.verdict(NOW, NODE_3, Direction::Out), DeliveryVerdict::Pass);
     }
 
     #[test]
-    fn a_delay_stays_within_its_jitter_and_affects_only_sent_messages() {
-        let mut faults = with(&[LinkFault { delay_ms: 50, jitter_ms: 10, ..LinkFault::none(TWO) }]);
+    fn delay_stays_within_jitter_and_affects_only_outbound_messages() {
+        let mut faults = table_with(&[LinkFault { delay_ms: 50, jitter_ms: 10, ..LinkFault::none(NODE_2) }]);
         let mut delays = Vec::new();
         for _ in 0..500 {
-            let Verdict::Late { due } = faults.verdict(NOW, TWO, Direction::Out) else { panic!("it passed at once") };
+            let DeliveryVerdict::Late { due } = faults.verdict(NOW, NODE_2, Direction::Out) else {
+                panic!("it passed at once")
+            };
             delays.push(due.since(NOW));
-            assert_eq!(faults.verdict(NOW, TWO, Direction::In), Verdict::Pass);
+            assert_eq!(faults.verdict(NOW, NODE_2, Direction::In), DeliveryVerdict::Pass);
         }
-        let (shortest, longest) = (delays.iter().min().unwrap(), delays.iter().max().unwrap());
-        let within = Duration::from_millis(40)..=Duration::from_millis(60);
-        assert!(within.contains(shortest) && within.contains(longest), "{shortest:?} to {longest:?}");
-        assert!(*longest - *shortest > Duration::from_millis(15), "it varies");
+        let (min_delay, max_delay) = (delays.iter().min().unwrap(), delays.iter().max().unwrap());
+        let expected_range = Duration::from_millis(40)..=Duration::from_millis(60);
+        assert!(
+            expected_range.contains(min_delay) && expected_range.contains(max_delay),
+            "{min_delay:?} to {max_delay:?}"
+        );
+        assert!(*max_delay - *min_delay > Duration::from_millis(15), "it varies");
     }
 
     /// Each message is dropped with the given probability, deterministically for a given seed.
     #[test]
-    fn loss_is_decided_per_message_by_the_seed() {
-        let lost = |loss: f64| -> Vec<bool> {
-            let mut faults = with(&[LinkFault { loss, ..LinkFault::none(TWO) }]);
-            (0..2_000).map(|_| faults.verdict(NOW, TWO, Direction::Out) == Verdict::Drop).collect()
+    fn loss_is_per_message_and_deterministic() {
+        let drop_pattern = |loss: f64| -> Vec<bool> {
+            let mut faults = table_with(&[LinkFault { loss, ..LinkFault::none(NODE_2) }]);
+            (0..2_000).map(|_| faults.verdict(NOW, NODE_2, Direction::Out) == DeliveryVerdict::Drop).collect()
         };
-        let count = |loss: f64| lost(loss).into_iter().filter(|lost| *lost).count();
+        let count = |loss: f64| drop_pattern(loss).into_iter().filter(|is_dropped| *is_dropped).count();
         assert!((420..580).contains(&count(0.25)), "{} of 2000", count(0.25));
         assert_eq!((count(0.0), count(1.0)), (0, 2_000));
-        assert_eq!(lost(0.25), lost(0.25));
+        assert_eq!(drop_pattern(0.25), drop_pattern(0.25));
     }
 
     #[test]
-    fn a_list_with_an_invalid_fault_changes_nothing() {
-        let cut = LinkFault { cut_out: true, ..LinkFault::none(TWO) };
-        let mut faults = with(&[cut]);
-        let unknown = faults.replace(&[LinkFault { cut_in: true, ..LinkFault::none(NodeId(9)) }]).unwrap_err();
-        assert_eq!(unknown.to_string(), "this node has no link to a node 9: its peers are 2, 3");
-        assert_eq!(faults.replace(&[cut, cut]), Err(FaultError::Twice { peer: TWO }));
+    fn invalid_fault_list_is_rejected_atomically() {
+        let cut = LinkFault { cut_out: true, ..LinkFault::none(NODE_2) };
+        let mut faults = table_with(&[cut]);
+        let error = faults.replace(&[LinkFault { cut_in: true, ..LinkFault::none(NodeId(9)) }]).unwrap_err();
+        assert_eq!(error.to_string(), "this node has no link to a node 9: its peers are 2, 3");
+        assert_eq!(faults.replace(&[cut, cut]), Err(FaultError::Twice { peer: NODE_2 }));
         assert!(faults.replace(&[LinkFault { loss: 2.0, ..cut }]).is_err());
-        assert_eq!(faults.standing(), [cut]);
+        assert_eq!(faults.active_faults(), [cut]);
     }
 }

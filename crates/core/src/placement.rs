@@ -11,7 +11,7 @@ use std::time::Duration;
 use image_cloud_base::id::{Load, NodeId};
 use image_cloud_base::protocol::state_sync::PlacementEntry;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 /// Placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,67 +64,70 @@ pub enum Effect {
 
 /// The placement state of one node.
 #[derive(Clone, Debug, Default)]
-struct Row {
-    active: bool,
+struct NodeEntry {
+    is_active: bool,
     load: Load,
     workers: u32,
     jobs_accepted: u64,
     /// Times of the placements not yet reflected in a report, oldest first.
-    uncovered: VecDeque<Moment>,
-    last_placed: Moment,
+    pending: VecDeque<MonotonicTime>,
+    last_placed_at: MonotonicTime,
 }
 
-impl Row {
+impl NodeEntry {
     /// Load in hundredths of a job per worker, including pending placements.
     fn expected_load(&self) -> u64 {
-        u64::from(self.load.hundredths()) + self.uncovered.len() as u64 * 100 / u64::from(self.workers.max(1))
+        u64::from(self.load.hundredths()) + self.pending.len() as u64 * 100 / u64::from(self.workers.max(1))
     }
 }
 
 /// The coordinator's view of each node's load.
 #[derive(Clone, Debug)]
-pub struct Placement {
+pub struct PlacementTable {
     settings: Settings,
-    rows: BTreeMap<NodeId, Row>,
+    nodes: BTreeMap<NodeId, NodeEntry>,
 }
 
-impl Placement {
+impl PlacementTable {
     /// Creates an empty table, which is populated by load reports.
     pub fn new(settings: Settings) -> Self {
-        Placement { settings, rows: BTreeMap::new() }
+        PlacementTable { settings, nodes: BTreeMap::new() }
     }
 
     /// Processes one input and returns the resulting effects.
-    pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
         match input {
             Input::Report { node, state, load, workers, jobs_accepted } => {
-                let row = self.rows.entry(node).or_default();
+                let node_entry = self.nodes.entry(node).or_default();
                 // A lower count means that the node restarted, so its pending jobs will never arrive.
-                let covered =
-                    if jobs_accepted < row.jobs_accepted { u64::MAX } else { jobs_accepted - row.jobs_accepted };
-                let covered = (covered.min(row.uncovered.len() as u64)) as usize;
-                row.uncovered.drain(..covered);
-                (row.active, row.load, row.workers, row.jobs_accepted) =
+                let arrived = if jobs_accepted < node_entry.jobs_accepted {
+                    u64::MAX
+                } else {
+                    jobs_accepted - node_entry.jobs_accepted
+                };
+                let arrived = (arrived.min(node_entry.pending.len() as u64)) as usize;
+                node_entry.pending.drain(..arrived);
+                (node_entry.is_active, node_entry.load, node_entry.workers, node_entry.jobs_accepted) =
                     (state == NodeState::Active, load, workers, jobs_accepted);
                 Vec::new()
             }
             Input::Nodes(nodes) => {
-                self.rows.retain(|node, _| nodes.contains(node));
+                self.nodes.retain(|node, _| nodes.contains(node));
                 Vec::new()
             }
             Input::Lost(node) => {
-                if let Some(row) = self.rows.get_mut(&node) {
-                    row.active = false;
-                    row.uncovered.clear();
+                if let Some(node_entry) = self.nodes.get_mut(&node) {
+                    node_entry.is_active = false;
+                    node_entry.pending.clear();
                 }
                 Vec::new()
             }
             Input::Adopt(entries) => {
                 for entry in entries {
-                    let row = self.rows.entry(entry.node).or_default();
-                    let uncovered = (entry.uncovered as usize).min(self.settings.uncovered_limit);
-                    row.load = entry.load;
-                    row.uncovered = std::iter::repeat_n(now, uncovered).collect();
+                    let node_entry = self.nodes.entry(entry.node).or_default();
+                    let pending = (entry.uncovered as usize).min(self.settings.uncovered_limit);
+                    node_entry.load = entry.load;
+                    node_entry.pending = std::iter::repeat_n(now, pending).collect();
                 }
                 Vec::new()
             }
@@ -134,31 +137,35 @@ impl Placement {
 
     /// Exports the table for a recovering node.
     pub fn entries(&self) -> Vec<PlacementEntry> {
-        let entry = |(node, row): (&NodeId, &Row)| PlacementEntry {
+        let entry = |(node, node_entry): (&NodeId, &NodeEntry)| PlacementEntry {
             node: *node,
-            load: row.load,
-            uncovered: row.uncovered.len() as u32,
+            load: node_entry.load,
+            uncovered: node_entry.pending.len() as u32,
         };
-        self.rows.iter().map(entry).collect()
+        self.nodes.iter().map(entry).collect()
     }
 
-    fn place(&mut self, now: Moment) -> Effect {
+    fn place(&mut self, now: MonotonicTime) -> Effect {
         let oldest_valid = now - self.settings.arrival_limit;
-        for row in self.rows.values_mut() {
-            while row.uncovered.front().is_some_and(|placed| *placed < oldest_valid) {
-                row.uncovered.pop_front();
+        for node_entry in self.nodes.values_mut() {
+            while node_entry.pending.front().is_some_and(|placed_at| *placed_at < oldest_valid) {
+                node_entry.pending.pop_front();
             }
         }
         // Break ties by choosing the least recently used node, which gives round-robin among idle nodes.
-        let rank = |(node, row): &(&NodeId, &mut Row)| (row.expected_load(), row.last_placed, **node);
-        let Some((node, row)) = self.rows.iter_mut().filter(|(_, row)| row.active).min_by_key(rank) else {
+        let sort_key = |(node, node_entry): &(&NodeId, &mut NodeEntry)| {
+            (node_entry.expected_load(), node_entry.last_placed_at, **node)
+        };
+        let Some((node, node_entry)) =
+            self.nodes.iter_mut().filter(|(_, node_entry)| node_entry.is_active).min_by_key(sort_key)
+        else {
             return Effect::NoActiveNode;
         };
-        if row.uncovered.len() == self.settings.uncovered_limit {
-            row.uncovered.pop_front();
+        if node_entry.pending.len() == self.settings.uncovered_limit {
+            node_entry.pending.pop_front();
         }
-        row.uncovered.push_back(now);
-        row.last_placed = now.max(Moment(row.last_placed.0 + 1));
+        node_entry.pending.push_back(now);
+        node_entry.last_placed_at = now.max(MonotonicTime(node_entry.last_placed_at.0 + 1));
         Effect::Placed(*node)
     }
 }
@@ -172,34 +179,34 @@ mod tests {
         Input::Report { node: NodeId(node), state, load: Load::from(load), workers, jobs_accepted }
     }
 
-    fn table(reports: impl IntoIterator<Item = Input>) -> Placement {
-        let mut placement = Placement::new(Settings::default());
+    fn table(reports: impl IntoIterator<Item = Input>) -> PlacementTable {
+        let mut placement = PlacementTable::new(Settings::default());
         for input in reports {
-            placement.step(Moment(0), input);
+            placement.step(MonotonicTime(0), input);
         }
         placement
     }
 
-    fn place(placement: &mut Placement, count: usize) -> BTreeMap<u16, usize> {
-        let mut placed = BTreeMap::new();
+    fn place(placement: &mut PlacementTable, count: usize) -> BTreeMap<u16, usize> {
+        let mut counts = BTreeMap::new();
         for _ in 0..count {
-            match placement.step(Moment(5), Input::Place)[..] {
-                [Effect::Placed(node)] => *placed.entry(node.0).or_default() += 1,
+            match placement.step(MonotonicTime(5), Input::Place)[..] {
+                [Effect::Placed(node)] => *counts.entry(node.0).or_default() += 1,
                 ref other => panic!("{other:?}"),
             }
         }
-        placed
+        counts
     }
 
     #[test]
-    fn many_jobs_in_one_millisecond_are_spread_evenly() {
+    fn burst_is_spread_evenly() {
         let mut placement = table([report(1, 0.0, 0), report(2, 0.0, 0), report(3, 0.0, 0)]);
-        let placed = place(&mut placement, 48);
-        assert_eq!(placed, BTreeMap::from([(1, 16), (2, 16), (3, 16)]));
+        let counts = place(&mut placement, 48);
+        assert_eq!(counts, BTreeMap::from([(1, 16), (2, 16), (3, 16)]));
     }
 
     #[test]
-    fn the_less_loaded_node_gets_all_jobs_until_the_loads_are_equal() {
+    fn less_loaded_node_gets_jobs_until_loads_equalize() {
         let mut placement = table([report(1, 4.0, 0), report(2, 0.0, 0)]);
         // Node 2 has two workers, so a load of 4.00 is eight jobs.
         assert_eq!(place(&mut placement, 8), BTreeMap::from([(2, 8)]));
@@ -207,28 +214,28 @@ mod tests {
     }
 
     #[test]
-    fn a_report_covers_as_many_placements_as_jobs_arrived() {
+    fn report_clears_one_pending_placement_per_accepted_job() {
         let mut placement = table([report(1, 0.0, 10), report(2, 0.0, 0)]);
         place(&mut placement, 8);
-        placement.step(Moment(6), report(1, 0.5, 13));
+        placement.step(MonotonicTime(6), report(1, 0.5, 13));
         assert_eq!(placement.entries()[0].uncovered, 1);
-        placement.step(Moment(7), report(1, 0.5, 0));
+        placement.step(MonotonicTime(7), report(1, 0.5, 0));
         assert_eq!(placement.entries()[0].uncovered, 0, "a restarted node begins anew");
     }
 
     #[test]
-    fn a_placement_whose_job_never_arrives_is_forgotten() {
+    fn pending_placement_expires() {
         let mut placement = table([report(1, 0.0, 0)]);
         place(&mut placement, 3);
-        placement.step(Moment::from_millis(1100), Input::Place);
+        placement.step(MonotonicTime::from_millis(1100), Input::Place);
         assert_eq!(placement.entries()[0].uncovered, 1);
     }
 
     #[test]
-    fn lost_and_recovering_nodes_get_nothing() {
+    fn suspected_and_recovering_nodes_get_no_jobs() {
         let mut placement = table([report(1, 0.0, 0), report(2, 9.0, 0)]);
-        placement.step(Moment(1), Input::Lost(NodeId(1)));
-        assert_eq!(placement.step(Moment(1), Input::Place), [Effect::Placed(NodeId(2))]);
+        placement.step(MonotonicTime(1), Input::Lost(NodeId(1)));
+        assert_eq!(placement.step(MonotonicTime(1), Input::Place), [Effect::Placed(NodeId(2))]);
         let recovering = Input::Report {
             node: NodeId(2),
             state: NodeState::Recovering,
@@ -236,16 +243,16 @@ mod tests {
             workers: 1,
             jobs_accepted: 0,
         };
-        placement.step(Moment(2), recovering);
-        assert_eq!(placement.step(Moment(2), Input::Place), [Effect::NoActiveNode]);
+        placement.step(MonotonicTime(2), recovering);
+        assert_eq!(placement.step(MonotonicTime(2), Input::Place), [Effect::NoActiveNode]);
     }
 
     #[test]
-    fn the_placements_of_an_adopted_table_count() {
-        let mut first = table([report(1, 0.0, 0), report(2, 0.0, 0)]);
-        place(&mut first, 4);
-        let mut second = table([report(1, 0.0, 0), report(2, 0.0, 0), report(3, 0.0, 0)]);
-        second.step(Moment(5), Input::Adopt(first.entries()));
-        assert_eq!(place(&mut second, 2), BTreeMap::from([(3, 2)]));
+    fn adopted_table_keeps_pending_placements() {
+        let mut old_table = table([report(1, 0.0, 0), report(2, 0.0, 0)]);
+        place(&mut old_table, 4);
+        let mut new_table = table([report(1, 0.0, 0), report(2, 0.0, 0), report(3, 0.0, 0)]);
+        new_table.step(MonotonicTime(5), Input::Adopt(old_table.entries()));
+        assert_eq!(place(&mut new_table, 2), BTreeMap::from([(3, 2)]));
     }
 }

@@ -5,70 +5,70 @@ use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 /// A member is present if its last heartbeat arrived within this window.
-pub const PRESENT: Duration = Duration::from_secs(1);
+pub const PRESENCE_WINDOW: Duration = Duration::from_secs(1);
 
 /// How long a member must be absent before it is reported as unreachable.
-const SILENT: Duration = Duration::from_secs(2);
+const UNREACHABLE_DELAY: Duration = Duration::from_secs(2);
 
 /// One node's current view of the cluster.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ClusterView {
     /// All members, both voters and learners.
     pub members: BTreeSet<MemberId>,
     pub voters: BTreeSet<MemberId>,
-    /// This node and the members with a heartbeat within [`PRESENT`].
+    /// This node and the members with a heartbeat within [`PRESENCE_WINDOW`].
     pub present: BTreeSet<MemberId>,
 }
 
 #[derive(Debug, Default)]
-pub struct Presence {
-    away: BTreeMap<MemberId, Away>,
+pub struct PresenceTracker {
+    absences: BTreeMap<MemberId, Absence>,
     /// The voters and learners at the previous step.
-    known: (Vec<NodeId>, Vec<NodeId>),
+    last_membership: (Vec<NodeId>, Vec<NodeId>),
 }
 
 #[derive(Debug)]
-struct Away {
-    since: Moment,
-    is_silent: bool,
+struct Absence {
+    since: MonotonicTime,
+    is_reported: bool,
 }
 
-impl Presence {
+impl PresenceTracker {
     /// Returns events for the changes since the previous step.
-    pub fn step(&mut self, now: Moment, seen: &Seen) -> Vec<EventKind> {
-        let Seen { members, voters, present } = seen;
+    pub fn step(&mut self, now: MonotonicTime, view: &ClusterView) -> Vec<EventKind> {
+        let ClusterView { members, voters, present } = view;
         let mut events = Vec::new();
-        self.away.retain(|member, _| members.contains(member));
+        self.absences.retain(|member, _| members.contains(member));
         for member in members {
             let peer = member.node;
             if present.contains(member) {
-                if self.away.remove(member).is_some_and(|away| away.is_silent) {
+                if self.absences.remove(member).is_some_and(|absence| absence.is_reported) {
                     events.push(EventKind::PeerBack { peer });
                 }
                 continue;
             }
-            let away = self.away.entry(*member).or_insert(Away { since: now, is_silent: false });
-            let time = now.since(away.since);
-            if time >= SILENT && !away.is_silent {
-                away.is_silent = true;
-                events.push(EventKind::PeerSilent { peer, for_ms: (time + PRESENT).as_millis() as u64 });
+            let absence = self.absences.entry(*member).or_insert(Absence { since: now, is_reported: false });
+            let elapsed = now.since(absence.since);
+            if elapsed >= UNREACHABLE_DELAY && !absence.is_reported {
+                absence.is_reported = true;
+                events.push(EventKind::PeerSilent { peer, for_ms: (elapsed + PRESENCE_WINDOW).as_millis() as u64 });
             }
         }
-        let known = (nodes(voters.iter()), nodes(members.difference(voters)));
+        let membership = (node_ids(voters.iter()), node_ids(members.difference(voters)));
         // A freshly started node has no previous membership to compare with.
-        if !self.known.0.is_empty() && self.known != known {
-            let (voters, learners) = known.clone();
+        if !self.last_membership.0.is_empty() && self.last_membership != membership {
+            let (voters, learners) = membership.clone();
             events.push(EventKind::MembersChanged { voters, learners });
         }
-        self.known = known;
+        self.last_membership = membership;
         events
     }
 }
 
-fn nodes<'a>(members: impl Iterator<Item = &'a MemberId>) -> Vec<NodeId> {
+fn node_ids<'a>(members: impl Iterator<Item = &'a MemberId>) -> Vec<NodeId> {
     members.map(|member| member.node).collect()
 }
 
@@ -81,11 +81,12 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once() {
-        let mut presence = Presence::default();
-        let mut step = |at: u64, all: &[u64], present: &[u64]| {
-            let seen = Seen { members: members(all), voters: members(&[1, 2]), present: members(present) };
-            presence.step(Moment::from_millis(at), &seen)
+    fn each_change_is_reported_once() {
+        let mut tracker = PresenceTracker::default();
+        let mut step = |now_ms: u64, member_ids: &[u64], present: &[u64]| {
+            let view =
+                ClusterView { members: members(member_ids), voters: members(&[1, 2]), present: members(present) };
+            tracker.step(MonotonicTime::from_millis(now_ms), &view)
         };
         assert_eq!(step(0, &[1, 2], &[1, 2]), []);
         assert_eq!(step(500, &[1, 2], &[1]), []);

@@ -18,7 +18,7 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 /// Recovery timeouts and delays.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,13 +118,13 @@ pub enum Effect {
 
 /// Progress of the state sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Sync {
+enum SyncState {
     /// In sync.
     Done,
     /// Choosing a peer, or waiting for its response.
-    Asking { asked: Option<(NodeId, Moment)>, tried: BTreeSet<NodeId>, not_before: Moment },
+    Requesting { in_flight: Option<(NodeId, MonotonicTime)>, tried: BTreeSet<NodeId>, not_before: MonotonicTime },
     /// Waiting for Raft to reach the commit index in the response.
-    CatchingUp { answer: StateSyncResponse },
+    CatchingUp { response: StateSyncResponse },
 }
 
 /// One node's lifecycle state and recovery progress.
@@ -132,34 +132,34 @@ enum Sync {
 pub struct Recovery {
     settings: Settings,
     state: NodeState,
-    sync: Sync,
+    sync: SyncState,
     /// When the last recovery started.
-    since: Moment,
+    started_at: MonotonicTime,
     /// Number of applied entries when the last recovery started.
-    applied_before: u64,
+    applied_at_start: u64,
     applied: u64,
-    own_term: bool,
+    has_own_term_entry: bool,
     coordinator: Option<Leadership>,
-    leaderless_since: Option<Moment>,
+    leaderless_since: Option<MonotonicTime>,
     active_peers: BTreeSet<NodeId>,
-    is_outsider: bool,
+    is_excluded: bool,
 }
 
 impl Recovery {
     /// Creates the state of a freshly started node, which is Recovering.
-    pub fn new(settings: Settings, now: Moment) -> Self {
+    pub fn new(settings: Settings, now: MonotonicTime) -> Self {
         Recovery {
             settings,
             state: NodeState::Recovering,
-            sync: Sync::Asking { asked: None, tried: BTreeSet::new(), not_before: now },
-            since: now,
-            applied_before: 0,
+            sync: SyncState::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now },
+            started_at: now,
+            applied_at_start: 0,
             applied: 0,
-            own_term: false,
+            has_own_term_entry: false,
             coordinator: None,
             leaderless_since: Some(now),
             active_peers: BTreeSet::new(),
-            is_outsider: false,
+            is_excluded: false,
         }
     }
 
@@ -170,103 +170,105 @@ impl Recovery {
 
     /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering (E5).
     pub fn state_for_elections(&self) -> NodeState {
-        if self.state == NodeState::Active && self.sync != Sync::Done { NodeState::Recovering } else { self.state }
+        if self.state == NodeState::Active && self.sync != SyncState::Done { NodeState::Recovering } else { self.state }
     }
 
     /// Processes one input and returns the resulting effects.
-    pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         match input {
-            Input::Failed { why } if matches!(self.state, NodeState::Active | NodeState::Recovering) => {
-                self.change_to(NodeState::Failed, why, &mut effects);
+            Input::Failed { why: reason } if matches!(self.state, NodeState::Active | NodeState::Recovering) => {
+                self.transition_to(NodeState::Failed, reason, &mut effects);
             }
             Input::FailureOver if self.state == NodeState::Failed => {
-                self.begin_recovery(now);
-                self.change_to(NodeState::Recovering, "the failure is over".into(), &mut effects);
+                self.start_recovery(now);
+                self.transition_to(NodeState::Recovering, "the failure is over".into(), &mut effects);
             }
             Input::Coordinator(coordinator) => {
-                if let Sync::Asking { asked, .. } = &mut self.sync
+                if let SyncState::Requesting { in_flight, .. } = &mut self.sync
                     && self.coordinator != coordinator
                 {
-                    *asked = None;
+                    *in_flight = None;
                 }
                 self.coordinator = coordinator;
                 self.leaderless_since = if coordinator.is_some() { None } else { self.leaderless_since.or(Some(now)) };
             }
-            Input::Stop { why } if matches!(self.state, NodeState::Active | NodeState::Recovering) => {
-                self.change_to(NodeState::Stopping, why, &mut effects);
+            Input::Stop { why: reason } if matches!(self.state, NodeState::Active | NodeState::Recovering) => {
+                self.transition_to(NodeState::Stopping, reason, &mut effects);
             }
             Input::ActivePeers(peers) => self.active_peers = peers,
-            Input::Outsider(is_outsider) => {
-                if is_outsider && !self.is_outsider && self.state == NodeState::Active {
-                    self.begin_recovery(now);
-                    self.change_to(NodeState::Recovering, "it keeps out of the cluster".into(), &mut effects);
+            Input::Outsider(is_excluded) => {
+                if is_excluded && !self.is_excluded && self.state == NodeState::Active {
+                    self.start_recovery(now);
+                    self.transition_to(NodeState::Recovering, "it keeps out of the cluster".into(), &mut effects);
                 }
-                self.is_outsider = is_outsider;
+                self.is_excluded = is_excluded;
             }
-            Input::Synced(answer) if self.state != NodeState::Failed => self.take_answer(now, answer, &mut effects),
+            Input::Synced(response) if self.state != NodeState::Failed => {
+                self.handle_sync_response(now, response, &mut effects)
+            }
             Input::Applied { applied, own_term } => {
-                (self.applied, self.own_term) = (applied, own_term);
+                (self.applied, self.has_own_term_entry) = (applied, own_term);
             }
             Input::Tick | Input::Failed { .. } | Input::FailureOver | Input::Stop { .. } | Input::Synced(_) => {}
         }
-        if self.state != NodeState::Failed && !self.is_outsider {
-            self.continue_sync(now, &mut effects);
+        if self.state != NodeState::Failed && !self.is_excluded {
+            self.advance_sync(now, &mut effects);
         }
         effects
     }
 
-    fn begin_recovery(&mut self, now: Moment) {
-        self.sync = Sync::Asking { asked: None, tried: BTreeSet::new(), not_before: now };
-        self.since = now;
-        self.applied_before = self.applied;
+    fn start_recovery(&mut self, now: MonotonicTime) {
+        self.sync = SyncState::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now };
+        self.started_at = now;
+        self.applied_at_start = self.applied;
         self.leaderless_since = if self.coordinator.is_some() { None } else { Some(now) };
     }
 
-    fn take_answer(&mut self, now: Moment, answer: StateSyncResponse, effects: &mut Vec<Effect>) {
-        let Sync::Asking { asked, tried, not_before } = &mut self.sync else { return };
+    fn handle_sync_response(&mut self, now: MonotonicTime, response: StateSyncResponse, effects: &mut Vec<Effect>) {
+        let SyncState::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
         // Accept a response only from the most recently queried peer, and only if that peer is Active.
-        if asked.is_none_or(|(peer, _)| peer != answer.node) {
+        if in_flight.is_none_or(|(peer, _)| peer != response.node) {
             return;
         }
-        if !answer.active {
-            tried.insert(answer.node);
-            *asked = None;
+        if !response.active {
+            tried.insert(response.node);
+            *in_flight = None;
             *not_before = now + self.settings.pause;
             return;
         }
-        effects.push(Effect::Adopt(answer.clone()));
-        self.sync = Sync::CatchingUp { answer };
+        effects.push(Effect::Adopt(response.clone()));
+        self.sync = SyncState::CatchingUp { response };
     }
 
     /// Whether this node is coordinator and has committed an entry in its term since recovery started. Local state
     /// alone is not proof, because the node may have missed an election while it was Failed.
-    fn has_proved_leadership(&self) -> bool {
-        let leads = self.coordinator.is_some_and(|coordinator| coordinator.node == self.settings.me);
-        leads && self.own_term && self.applied > self.applied_before
+    fn has_confirmed_leadership(&self) -> bool {
+        let is_coordinator = self.coordinator.is_some_and(|coordinator| coordinator.node == self.settings.me);
+        is_coordinator && self.has_own_term_entry && self.applied > self.applied_at_start
     }
 
-    fn continue_sync(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        if self.has_proved_leadership() {
+    fn advance_sync(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        if self.has_confirmed_leadership() {
             return self.finish(now, Some(self.settings.me), "confirmed as coordinator", effects);
         }
         match &self.sync {
-            Sync::Done => {}
-            Sync::CatchingUp { answer } => {
-                let caught_up = self.applied >= answer.commit;
-                let warm = now.since(self.since) >= self.settings.warm_up;
-                if caught_up && warm {
-                    let from = answer.node;
+            SyncState::Done => {}
+            SyncState::CatchingUp { response } => {
+                let is_caught_up = self.applied >= response.commit;
+                let is_warmed_up = now.since(self.started_at) >= self.settings.warm_up;
+                if is_caught_up && is_warmed_up {
+                    let from = response.node;
                     self.finish(now, Some(from), &format!("in sync with node {from}"), effects);
                 }
             }
-            Sync::Asking { .. } => {
-                self.ask(now, effects);
-                let leaderless = self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since));
-                if self.state == NodeState::Recovering && leaderless >= self.settings.jobs_only_after {
+            SyncState::Requesting { .. } => {
+                self.request_sync(now, effects);
+                let leaderless_for = self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since));
+                if self.state == NodeState::Recovering && leaderless_for >= self.settings.jobs_only_after {
                     let seconds = self.settings.jobs_only_after.as_secs_f64();
-                    let why = format!("no coordinator for {seconds} s: takes jobs, will sync when one is confirmed");
-                    self.change_to(NodeState::Active, why, effects);
+                    let reason = format!("no coordinator for {seconds} s: takes jobs, will sync when one is confirmed");
+                    self.transition_to(NodeState::Active, reason, effects);
                 }
             }
         }
@@ -274,60 +276,60 @@ impl Recovery {
 
     /// Requests a sync from the coordinator first, then from the Active peers. A peer that times out is retried after
     /// the others.
-    fn ask(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let Sync::Asking { asked, tried, not_before } = &mut self.sync else { return };
+    fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        let SyncState::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
         if now < *not_before {
             return;
         }
-        if let Some((peer, at)) = *asked {
-            if now.since(at) < self.settings.answer_limit {
+        if let Some((peer, sent_at)) = *in_flight {
+            if now.since(sent_at) < self.settings.answer_limit {
                 return;
             }
             tried.insert(peer);
         }
-        let me = self.settings.me;
+        let local_id = self.settings.me;
         let coordinator = self.coordinator.map(|coordinator| coordinator.node);
         let candidates: Vec<NodeId> =
-            coordinator.into_iter().chain(self.active_peers.iter().copied()).filter(|node| *node != me).collect();
+            coordinator.into_iter().chain(self.active_peers.iter().copied()).filter(|node| *node != local_id).collect();
         let next = candidates.iter().find(|node| !tried.contains(node)).or_else(|| {
             tried.clear();
             candidates.first()
         });
         // A leader does not query peers, because only a quorum can confirm it.
-        *asked = match next {
-            _ if coordinator == Some(me) => {
+        *in_flight = match next {
+            _ if coordinator == Some(local_id) => {
                 // First wait for the entry that every leader appends at the start of its term, which may be sufficient
                 // proof.
-                if asked.is_some() {
+                if in_flight.is_some() {
                     effects.push(Effect::ProveLeadership);
                 }
-                Some((me, now))
+                Some((local_id, now))
             }
             Some(peer) => {
                 // Allow twice the timeout. A sole peer is queried again, and its late response to the first request is
                 // still accepted.
-                let limit = 2 * self.settings.answer_limit;
-                effects.push(Effect::AskStateSync { peer: *peer, applied: self.applied, limit });
+                let timeout = 2 * self.settings.answer_limit;
+                effects.push(Effect::AskStateSync { peer: *peer, applied: self.applied, limit: timeout });
                 Some((*peer, now))
             }
             None => None,
         };
     }
 
-    fn finish(&mut self, now: Moment, from: Option<NodeId>, why: &str, effects: &mut Vec<Effect>) {
-        if self.sync == Sync::Done || self.state == NodeState::Failed {
+    fn finish(&mut self, now: MonotonicTime, from: Option<NodeId>, reason: &str, effects: &mut Vec<Effect>) {
+        if self.sync == SyncState::Done || self.state == NodeState::Failed {
             return;
         }
-        self.sync = Sync::Done;
+        self.sync = SyncState::Done;
         if self.state == NodeState::Recovering {
-            self.change_to(NodeState::Active, why.into(), effects);
+            self.transition_to(NodeState::Active, reason.into(), effects);
         }
-        let entries = self.applied.saturating_sub(self.applied_before);
-        effects.push(Effect::Recovered { from, entries, took: now.since(self.since) });
+        let entries = self.applied.saturating_sub(self.applied_at_start);
+        effects.push(Effect::Recovered { from, entries, took: now.since(self.started_at) });
     }
 
-    fn change_to(&mut self, to: NodeState, why: String, effects: &mut Vec<Effect>) {
-        effects.push(Effect::StateChanged { from: self.state, to, why });
+    fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<Effect>) {
+        effects.push(Effect::StateChanged { from: self.state, to, why: reason });
         self.state = to;
     }
 }

@@ -12,7 +12,7 @@ use image_cloud_base::protocol::status::Leadership;
 /// A leader that is transferring leadership rejects requests before its successor is known. Those requests must not be
 /// redirected back to it.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaderKnowledge {
+pub struct LeaderView {
     /// This node.
     pub me: NodeId,
     /// The coordinator according to the election.
@@ -23,23 +23,23 @@ pub struct LeaderKnowledge {
     pub leader: Option<NodeId>,
 }
 
-impl LeaderKnowledge {
-    /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `named` is the leader hint
+impl LeaderView {
+    /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `leader_hint` is the leader hint
     /// from the rejection.
-    pub fn leader_after(&self, named: Option<NodeId>) -> Option<NodeId> {
+    pub fn redirect_target(&self, leader_hint: Option<NodeId>) -> Option<NodeId> {
         // Without a coordinator, Raft's leader may be gone: Raft keeps reporting an unreachable leader until a new one
         // is elected.
         let coordinator = self.coordinator?;
-        let leads = if self.election_is_ahead(coordinator) { Some(coordinator.node) } else { named };
-        leads.filter(|leader| *leader != self.me)
+        let target = if self.is_election_ahead(coordinator) { Some(coordinator.node) } else { leader_hint };
+        target.filter(|leader| *leader != self.me)
     }
 
     /// Whether the election shows that Raft's leader is outdated.
     pub fn raft_is_behind(&self) -> bool {
-        self.coordinator.is_none_or(|coordinator| self.election_is_ahead(coordinator))
+        self.coordinator.is_none_or(|coordinator| self.is_election_ahead(coordinator))
     }
 
-    fn election_is_ahead(&self, coordinator: Leadership) -> bool {
+    fn is_election_ahead(&self, coordinator: Leadership) -> bool {
         coordinator.term > self.term || (coordinator.term == self.term && self.leader.is_none())
     }
 }
@@ -48,57 +48,67 @@ impl LeaderKnowledge {
 mod tests {
     use super::*;
 
-    const ME: NodeId = NodeId(1);
-    const OLD: NodeId = NodeId(2);
-    const NEW: NodeId = NodeId(3);
+    const LOCAL: NodeId = NodeId(1);
+    const OLD_LEADER: NodeId = NodeId(2);
+    const NEW_LEADER: NodeId = NodeId(3);
 
     fn coordinator(node: NodeId, term: u64) -> Option<Leadership> {
         Some(Leadership { node, term: Term(term) })
     }
 
-    /// The election and Raft agree that `OLD` is the leader of term 5.
-    fn settled() -> LeaderKnowledge {
-        LeaderKnowledge { me: ME, coordinator: coordinator(OLD, 5), term: Term(5), leader: Some(OLD) }
+    /// The election and Raft agree that `OLD_LEADER` is the leader of term 5.
+    fn stable_view() -> LeaderView {
+        LeaderView { me: LOCAL, coordinator: coordinator(OLD_LEADER, 5), term: Term(5), leader: Some(OLD_LEADER) }
     }
 
     #[test]
-    fn a_caller_is_sent_to_the_leader() {
-        assert_eq!(settled().leader_after(Some(OLD)), Some(OLD));
-        assert!(!settled().raft_is_behind());
+    fn redirects_to_leader() {
+        assert_eq!(stable_view().redirect_target(Some(OLD_LEADER)), Some(OLD_LEADER));
+        assert!(!stable_view().raft_is_behind());
     }
 
     #[test]
-    fn nobody_is_sent_to_a_leader_that_is_silent() {
-        let silent = LeaderKnowledge { coordinator: None, ..settled() };
-        assert_eq!(silent.leader_after(Some(OLD)), None);
-        assert!(silent.raft_is_behind());
+    fn no_redirect_to_unreachable_leader() {
+        let unreachable = LeaderView { coordinator: None, ..stable_view() };
+        assert_eq!(unreachable.redirect_target(Some(OLD_LEADER)), None);
+        assert!(unreachable.raft_is_behind());
     }
 
     #[test]
-    fn nobody_is_sent_back_to_the_node_that_refused() {
-        assert_eq!(settled().leader_after(None), None);
+    fn no_redirect_without_leader_hint() {
+        assert_eq!(stable_view().redirect_target(None), None);
     }
 
     #[test]
-    fn the_election_is_right_if_it_knows_the_later_term() {
-        let heard_first = LeaderKnowledge { coordinator: coordinator(NEW, 6), ..settled() };
-        assert_eq!(heard_first.leader_after(Some(OLD)), Some(NEW));
-        assert!(heard_first.raft_is_behind());
+    fn election_wins_with_later_term() {
+        let election_ahead = LeaderView { coordinator: coordinator(NEW_LEADER, 6), ..stable_view() };
+        assert_eq!(election_ahead.redirect_target(Some(OLD_LEADER)), Some(NEW_LEADER));
+        assert!(election_ahead.raft_is_behind());
         // This node voted in the new term, but has not yet received an append from the winner.
-        assert_eq!(LeaderKnowledge { term: Term(6), leader: None, ..heard_first }.leader_after(None), Some(NEW));
+        assert_eq!(
+            LeaderView { term: Term(6), leader: None, ..election_ahead }.redirect_target(None),
+            Some(NEW_LEADER)
+        );
         // This node is the new leader, but its local Raft state does not reflect that yet.
-        assert_eq!(LeaderKnowledge { coordinator: coordinator(ME, 6), ..settled() }.leader_after(Some(OLD)), None);
+        assert_eq!(
+            LeaderView { coordinator: coordinator(LOCAL, 6), ..stable_view() }.redirect_target(Some(OLD_LEADER)),
+            None
+        );
     }
 
     #[test]
-    fn raft_is_right_if_it_knows_the_later_term() {
-        let known = LeaderKnowledge { coordinator: coordinator(OLD, 5), term: Term(6), leader: Some(NEW), me: ME };
-        assert_eq!(known.leader_after(Some(NEW)), Some(NEW));
-        assert_eq!(LeaderKnowledge { coordinator: coordinator(ME, 5), ..known }.leader_after(Some(NEW)), Some(NEW));
+    fn raft_wins_with_later_term() {
+        let raft_ahead =
+            LeaderView { coordinator: coordinator(OLD_LEADER, 5), term: Term(6), leader: Some(NEW_LEADER), me: LOCAL };
+        assert_eq!(raft_ahead.redirect_target(Some(NEW_LEADER)), Some(NEW_LEADER));
+        assert_eq!(
+            LeaderView { coordinator: coordinator(LOCAL, 5), ..raft_ahead }.redirect_target(Some(NEW_LEADER)),
+            Some(NEW_LEADER)
+        );
         // This node is leader but rejected the request, because it is transferring leadership and has no successor yet.
-        let hands_over = LeaderKnowledge { coordinator: coordinator(ME, 6), leader: Some(ME), ..known };
-        assert_eq!(hands_over.leader_after(None), None);
+        let transferring = LeaderView { coordinator: coordinator(LOCAL, 6), leader: Some(LOCAL), ..raft_ahead };
+        assert_eq!(transferring.redirect_target(None), None);
         // The term has no leader yet.
-        assert_eq!(LeaderKnowledge { leader: None, ..known }.leader_after(None), None);
+        assert_eq!(LeaderView { leader: None, ..raft_ahead }.redirect_target(None), None);
     }
 }

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{KeyBytes, NodeSecrets, SecretsError};
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureNumbers, JobNumbers};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
 use image_cloud_client::ClientSettings;
-use image_cloud_client::runner::{Inputs, Log, Processes, free_place};
-use image_cloud_core::election::FirstStart;
+use image_cloud_client::runner::{CombinedLog, NodeProcesses, StdinHandles, find_free_addresses};
+use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::daemon::{self, NodeOptions};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
@@ -27,7 +27,7 @@ pub const NODE_ARGUMENT: &str = "__node";
 const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
 const CONFIG_FILE: &str = "cluster.toml";
 /// Grace period before a stopping node is killed.
-const STOP_DEADLINE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
@@ -44,9 +44,9 @@ pub enum ClusterError {
     Secrets(#[from] SecretsError),
 }
 
-fn system_error(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> ClusterError {
-    let what = what.into();
-    |source| ClusterError::System { what, source }
+fn system_error(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> ClusterError {
+    let context = context.into();
+    |source| ClusterError::System { what: context, source }
 }
 
 /// Settings for a new cluster.
@@ -57,7 +57,7 @@ pub struct ClusterPlan {
     /// Image workers per node.
     pub workers: u32,
     /// Settings for the nodes' own random failure simulation.
-    pub failures: FailureNumbers,
+    pub failures: FailureConfig,
     /// Run seed, from which each node derives its own.
     pub seed: u64,
     /// Run ID, used to name the temporary directory.
@@ -79,26 +79,29 @@ pub enum Echo {
 
 /// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
 #[derive(Clone, Debug)]
-pub struct SharedCluster(Arc<Mutex<OwnCluster>>);
+pub struct SharedCluster(Arc<Mutex<LocalCluster>>);
 
 impl SharedCluster {
     /// Locks the cluster. Hold the guard only briefly.
-    pub fn lock(&self) -> MutexGuard<'_, OwnCluster> {
+    pub fn lock(&self) -> MutexGuard<'_, LocalCluster> {
         self.0.lock()
     }
 
-    /// Returns a function that kills a node and restarts it after `pause` if the cluster still exists. The function
+    /// Returns a function that kills a node and restarts it after `restart_delay` if the cluster still exists. The function
     /// holds only a weak reference to the cluster.
-    pub fn killer(&self, pause: Duration) -> impl Fn(NodeId) -> Result<(), ClusterError> + Send + Sync + 'static {
+    pub fn killer(
+        &self,
+        restart_delay: Duration,
+    ) -> impl Fn(NodeId) -> Result<(), ClusterError> + Send + Sync + 'static {
         let cluster = Arc::downgrade(&self.0);
         move |node| {
-            let Some(own) = cluster.upgrade().map(SharedCluster) else { return Ok(()) };
-            own.lock().kill(node)?;
+            let Some(shared) = cluster.upgrade().map(SharedCluster) else { return Ok(()) };
+            shared.lock().kill(node)?;
             let cluster = cluster.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(pause).await;
-                let started = cluster.upgrade().map(|own| SharedCluster(own).lock().restart(node));
-                if let Some(Err(error)) = started {
+                tokio::time::sleep(restart_delay).await;
+                let result = cluster.upgrade().map(|shared| SharedCluster(shared).lock().restart(node));
+                if let Some(Err(error)) = result {
                     log::warn!("node {node} was killed and does not start again: {error}");
                 }
             });
@@ -107,39 +110,39 @@ impl SharedCluster {
     }
 }
 
-impl From<OwnCluster> for SharedCluster {
-    fn from(cluster: OwnCluster) -> Self {
+impl From<LocalCluster> for SharedCluster {
+    fn from(cluster: LocalCluster) -> Self {
         SharedCluster(Arc::new(Mutex::new(cluster)))
     }
 }
 
 /// A cluster of local node processes. Dropping it stops the nodes and removes their directory.
 #[derive(Debug)]
-pub struct OwnCluster {
+pub struct LocalCluster {
     directory: PathBuf,
     config: ClusterConfig,
     plan: ClusterPlan,
     program: PathBuf,
-    log: Log,
+    log: CombinedLog,
     /// Created before the nodes start so that the demo's clients can use them too.
     secrets: NodeSecrets,
-    processes: Processes,
+    processes: NodeProcesses,
 }
 
-impl OwnCluster {
+impl LocalCluster {
     /// Starts the nodes without waiting for them to become ready.
     ///
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.
-    pub fn start(plan: &ClusterPlan) -> Result<OwnCluster, ClusterError> {
+    pub fn start(plan: &ClusterPlan) -> Result<LocalCluster, ClusterError> {
         let node = |id: u16| {
-            let place = free_place().ok_or(ClusterError::NoPorts)?;
-            Ok(ConfiguredNode { id: NodeId(id), http: place.http, peer: Some(place.peer) })
+            let addresses = find_free_addresses().ok_or(ClusterError::NoPorts)?;
+            Ok(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) })
         };
         let nodes = (1..=plan.nodes).map(node).collect::<Result<_, ClusterError>>()?;
         let log = match plan.echo {
-            Echo::On => Log::to(std::io::stderr()),
-            Echo::Off => Log::to(std::io::sink()),
+            Echo::On => CombinedLog::new(std::io::stderr()),
+            Echo::Off => CombinedLog::new(std::io::sink()),
         };
         let log = log.map_err(system_error("a thread for the logs"))?;
         let program = std::env::current_exe().map_err(system_error("the path of this program"))?;
@@ -148,7 +151,7 @@ impl OwnCluster {
         let config = ClusterConfig {
             data: directory.join("data"),
             nodes,
-            jobs: JobNumbers { workers: plan.workers, ..JobNumbers::default() },
+            jobs: JobsConfig { workers: plan.workers, ..JobsConfig::default() },
             failures: plan.failures.clone(),
             ..ClusterConfig::default()
         };
@@ -160,8 +163,8 @@ impl OwnCluster {
             }
         };
         // From here on, an early return drops the cluster, which cleans up.
-        let (plan, processes) = (plan.clone(), Processes::default());
-        let mut cluster = OwnCluster { directory, config, plan, program, log, secrets, processes };
+        let (plan, processes) = (plan.clone(), NodeProcesses::default());
+        let mut cluster = LocalCluster { directory, config, plan, program, log, secrets, processes };
         let text =
             toml::to_string(&cluster.config).map_err(std::io::Error::other).map_err(system_error(CONFIG_FILE))?;
         let path = cluster.directory.join(CONFIG_FILE);
@@ -188,10 +191,10 @@ impl OwnCluster {
             .arg(&self.directory)
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        let started = self.processes.start(node, &mut command);
-        let child = started.map_err(system_error(format!("node {node} ({})", self.program.display())))?;
-        let Some(lines) = child.stderr.take() else { return Ok(()) };
-        self.log.follow(node, lines, Some(file)).map_err(system_error("a thread for the log"))
+        let result = self.processes.start(node, &mut command);
+        let child = result.map_err(system_error(format!("node {node} ({})", self.program.display())))?;
+        let Some(stderr) = child.stderr.take() else { return Ok(()) };
+        self.log.follow(node, stderr, Some(file)).map_err(system_error("a thread for the log"))
     }
 
     fn log_path(&self, id: NodeId) -> PathBuf {
@@ -200,7 +203,7 @@ impl OwnCluster {
 
     /// Returns client settings with all node addresses and the admin token.
     pub fn client_settings(&self, seed: u64) -> ClientSettings {
-        ClientSettings::beside(&self.config, &self.secrets, seed)
+        ClientSettings::from_node_secrets(&self.config, &self.secrets, seed)
     }
 
     /// Returns the cluster key, which the demo uses to verify sealed images.
@@ -213,7 +216,7 @@ impl OwnCluster {
     /// # Errors
     /// Reports the exited node with its exit status and the tail of its log.
     pub fn check(&mut self) -> Result<(), ClusterError> {
-        match self.processes.ended().first() {
+        match self.processes.reap().first() {
             None => Ok(()),
             Some((node, status)) => Err(ClusterError::Ended {
                 node: *node,
@@ -224,7 +227,7 @@ impl OwnCluster {
         }
     }
 
-    /// Kills a node with SIGKILL to simulate a power failure. [`check`](OwnCluster::check) ignores nodes killed this
+    /// Kills a node with SIGKILL to simulate a power failure. [`check`](LocalCluster::check) ignores nodes killed this
     /// way.
     ///
     /// # Errors
@@ -239,26 +242,26 @@ impl OwnCluster {
     }
 
     /// Stops all nodes gracefully, killing any that are still running after the timeout.
-    pub fn end_nodes(&mut self) {
-        for node in self.processes.stop_all(STOP_DEADLINE) {
-            log::warn!("node {node} did not stop within {} s and was killed", STOP_DEADLINE.as_secs());
+    pub fn stop_nodes(&mut self) {
+        for node in self.processes.stop_all(STOP_TIMEOUT) {
+            log::warn!("node {node} did not stop within {} s and was killed", STOP_TIMEOUT.as_secs());
         }
     }
 
     /// Stops the nodes and removes their directory.
     pub fn stop(&mut self) {
-        self.end_nodes();
+        self.stop_nodes();
         remove_directory(&self.directory);
     }
 
     /// Returns the nodes' stdin handles. Commands sent there reach a node even while it ignores the network during a
     /// simulated failure.
-    pub fn inputs(&self) -> Inputs {
+    pub fn inputs(&self) -> StdinHandles {
         self.processes.inputs()
     }
 }
 
-impl Drop for OwnCluster {
+impl Drop for LocalCluster {
     fn drop(&mut self) {
         self.stop();
     }
@@ -277,12 +280,12 @@ fn remove_directory(directory: &Path) {
 pub fn run_as_node(arguments: &[String]) -> ExitCode {
     daemon::init_logging(None);
     let parsed = match arguments {
-        [id, seed, demo, directory] => {
-            id.parse().ok().zip(seed.parse().ok()).zip(demo.parse().ok()).zip(Some(directory))
+        [id, seed, demo_pid, directory] => {
+            id.parse().ok().zip(seed.parse().ok()).zip(demo_pid.parse().ok()).zip(Some(directory))
         }
         _ => None,
     };
-    let Some((((id, seed), demo), directory)) = parsed else {
+    let Some((((id, seed), demo_pid), directory)) = parsed else {
         eprintln!("demo: {NODE_ARGUMENT} is for the demo's own nodes; use cloud-node to start one");
         return ExitCode::from(2);
     };
@@ -290,9 +293,10 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
     let code = run_node(directory, id, seed);
     // A killed demo cannot clean up, so its orphaned nodes do. The demo may have died before this process started, so
     // compare the parent PID with the one in the arguments.
-    let is_orphan = rustix::process::getppid().map(|parent| parent.as_raw_pid()) != Some(demo);
-    let is_ours = directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
-    if is_orphan && is_ours {
+    let is_orphan = rustix::process::getppid().map(|parent| parent.as_raw_pid()) != Some(demo_pid);
+    let is_demo_directory =
+        directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
+    if is_orphan && is_demo_directory {
         remove_directory(directory);
     }
     code
@@ -300,17 +304,25 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
 
 fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
     let config = ClusterConfig::load(Some(&directory.join(CONFIG_FILE)));
-    let config = config.and_then(|config| Ok((config.node(id)?.place(), config)));
-    let (place, config) = match config {
-        Ok(found) => found,
+    let config = config.and_then(|config| Ok((config.node(id)?.addresses(), config)));
+    let (addresses, config) = match config {
+        Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("demo: {error}");
             return ExitCode::from(2);
         }
     };
-    let first_start = FirstStart::Everybody;
-    let options =
-        NodeOptions { id, config, first_start, place, home: None, secrets_from: None, seed, exit_with_parent: true };
+    let first_start = BootstrapMode::Everybody;
+    let options = NodeOptions {
+        id,
+        config,
+        first_start,
+        place: addresses,
+        home: None,
+        secrets_from: None,
+        seed,
+        exit_with_parent: true,
+    };
     match daemon::run(options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -1,5 +1,5 @@
-//! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant. [`read`] loads the
-//! reports; [`table`] is pure.
+//! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant. [`read_report`] loads the
+//! reports; [`format_comparison`] is pure.
 //!
 //! Noise is estimated from the per-second samples of both runs. A change is significant if it exceeds both two standard
 //! errors of the difference of the means and 5%, the run-to-run variation of the same binary on an idle machine.
@@ -11,11 +11,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use image_cloud_client::web::dashboard::replay::RunError;
+use image_cloud_client::web::dashboard::replay::RecordingError;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::report::narrative::time;
+use crate::report::narrative::format_ms;
 use crate::report::{SCHEMA_VERSION, text};
 use crate::terminal;
 
@@ -40,17 +40,17 @@ pub struct Arguments {
 
 /// The subset of a report needed for comparison.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Run {
-    tool: Settings,
-    run: Settings,
-    host: Settings,
+pub struct RunSummary {
+    tool: SettingsMap,
+    run: SettingsMap,
+    host: SettingsMap,
     metrics: Metrics,
     totals: Totals,
     by_operation: BTreeMap<String, Latencies>,
-    timeline: Vec<Second>,
+    timeline: Vec<TimelineSample>,
 }
 
-type Settings = BTreeMap<String, Value>;
+type SettingsMap = BTreeMap<String, Value>;
 
 #[derive(Clone, Debug, Deserialize)]
 struct Metrics {
@@ -76,7 +76,7 @@ struct LatencyMs {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Second {
+struct TimelineSample {
     completed: f64,
     p50: Option<f64>,
     p99: Option<f64>,
@@ -84,18 +84,18 @@ struct Second {
 
 /// Prints the comparison table.
 pub fn run(arguments: &Arguments) -> ExitCode {
-    let runs = read(&arguments.before).and_then(|before| Ok((before, read(&arguments.after)?)));
+    let runs = read_report(&arguments.before).and_then(|before| Ok((before, read_report(&arguments.after)?)));
     match runs {
         Ok((before, after)) => {
-            terminal::print(&table(&before, &after));
+            terminal::print(&format_comparison(&before, &after));
             ExitCode::SUCCESS
         }
         Err(error) => {
             eprintln!("demo: {error}");
             ExitCode::from(match error {
-                RunError::NotFound(_) => 3,
-                RunError::File { .. } => 1,
-                RunError::Damaged { .. } | RunError::OtherFormat { .. } => 6,
+                RecordingError::NotFound(_) => 3,
+                RecordingError::File { .. } => 1,
+                RecordingError::Damaged { .. } | RecordingError::OtherFormat { .. } => 6,
             })
         }
     }
@@ -105,95 +105,108 @@ pub fn run(arguments: &Arguments) -> ExitCode {
 ///
 /// # Errors
 /// Fails if the report is missing, corrupt or has a different schema version.
-pub fn read(directory: &Path) -> Result<Run, RunError> {
+pub fn read_report(directory: &Path) -> Result<RunSummary, RecordingError> {
     let path = directory.join("report.json");
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => {
             return Err(match error.kind() {
-                ErrorKind::NotFound | ErrorKind::NotADirectory => RunError::NotFound(directory.to_owned()),
-                ErrorKind::InvalidData => RunError::Damaged { path, why: error.to_string() },
-                _ => RunError::File { path, source: error },
+                ErrorKind::NotFound | ErrorKind::NotADirectory => RecordingError::NotFound(directory.to_owned()),
+                ErrorKind::InvalidData => RecordingError::Damaged { path, why: error.to_string() },
+                _ => RecordingError::File { path, source: error },
             });
         }
     };
-    let damaged = |error: serde_json::Error| RunError::Damaged { path: path.clone(), why: error.to_string() };
-    let report: Value = serde_json::from_str(&text).map_err(damaged)?;
+    let to_error = |error: serde_json::Error| RecordingError::Damaged { path: path.clone(), why: error.to_string() };
+    let report: Value = serde_json::from_str(&text).map_err(to_error)?;
     let version = &report["schema_version"];
     if version.as_u64() != Some(SCHEMA_VERSION.into()) {
-        return Err(RunError::OtherFormat { found: version.to_string(), path });
+        return Err(RecordingError::OtherFormat { found: version.to_string(), path });
     }
-    serde_json::from_value(report).map_err(damaged)
+    serde_json::from_value(report).map_err(to_error)
 }
 
 /// Formats one row per metric, followed by the settings that differ.
-pub fn table(before: &Run, after: &Run) -> String {
+pub fn format_comparison(before: &RunSummary, after: &RunSummary) -> String {
     let mut table = format!("{:<22}{:>11}{:>11}{:>10}\n", "", "RUN_A", "RUN_B", "change");
-    let mut line = |name: &str, (a, b): (f64, f64), noise: Option<f64>, show: &dyn Fn(f64) -> String| {
+    let mut add_row = |name: &str, (a, b): (f64, f64), noise: Option<f64>, format_value: &dyn Fn(f64) -> String| {
         let change = if a > 0.0 { b / a - 1.0 } else { 0.0 };
         let verdict = match noise {
-            _ if show(a) == show(b) => "the same".to_owned(),
+            _ if format_value(a) == format_value(b) => "the same".to_owned(),
             None => "too short a run to tell it from noise".to_owned(),
             Some(noise) if change.abs() > noise => format!("beyond noise (±{:.0} %)", noise * 100.0),
             Some(noise) => format!("within noise (±{:.0} %)", noise * 100.0),
         };
         // Writing to a String never fails.
-        let _ = writeln!(table, "{name:<22}{:>11}{:>11}{:>+8.1} %   {verdict}", show(a), show(b), change * 100.0);
+        let _ = writeln!(
+            table,
+            "{name:<22}{:>11}{:>11}{:>+8.1} %   {verdict}",
+            format_value(a),
+            format_value(b),
+            change * 100.0
+        );
     };
-    let both = |pick: fn(&Run) -> f64| (pick(before), pick(after));
-    line("answered correctly", both(|run| run.metrics.success_rate), Some(share_noise(before, after)), &|share| {
-        text::share(share)
-    });
-    let seconds = |pick: fn(&Second) -> Option<f64>| noise(&before.seconds(pick), &after.seconds(pick));
-    line(
+    let pair = |metric: fn(&RunSummary) -> f64| (metric(before), metric(after));
+    add_row(
+        "answered correctly",
+        pair(|run| run.metrics.success_rate),
+        Some(success_rate_noise(before, after)),
+        &|rate| text::format_percent(rate),
+    );
+    let noise_of = |metric: fn(&TimelineSample) -> Option<f64>| {
+        relative_noise(&before.per_second_values(metric), &after.per_second_values(metric))
+    };
+    add_row(
         "answers a second",
-        both(|run| run.metrics.requests_per_sec),
-        seconds(|second| Some(second.completed)),
+        pair(|run| run.metrics.requests_per_sec),
+        noise_of(|second| Some(second.completed)),
         &|rate| format!("{rate:.1}"),
     );
     if let (Some(a), Some(b)) = (&before.metrics.latency_ms, &after.metrics.latency_ms) {
-        line("typical latency", (a.p50, b.p50), seconds(|second| second.p50), &time);
-        line("99 % within", (a.p99, b.p99), seconds(|second| second.p99), &time);
+        add_row("typical latency", (a.p50, b.p50), noise_of(|second| second.p50), &format_ms);
+        add_row("99 % within", (a.p99, b.p99), noise_of(|second| second.p99), &format_ms);
     }
     if before.by_operation.len() > 1 {
         for (name, a) in &before.by_operation {
             let b = after.by_operation.get(name).and_then(|latencies| latencies.latency_ms.as_ref());
             if let (Some(a), Some(b)) = (&a.latency_ms, b) {
-                line(&format!("  {name}, typical"), (a.p50, b.p50), seconds(|second| second.p50), &time);
+                add_row(&format!("  {name}, typical"), (a.p50, b.p50), noise_of(|second| second.p50), &format_ms);
             }
         }
     }
-    let differing = before.differing(after);
-    if !differing.is_empty() {
-        table += &text::wrapped("", &format!("\nNot the same conditions: {}\n", differing.join(", ")), 80);
+    let differences = before.differing_settings(after);
+    if !differences.is_empty() {
+        table += &text::wrap_text("", &format!("\nNot the same conditions: {}\n", differences.join(", ")), 80);
     }
     table
 }
 
-impl Run {
+impl RunSummary {
     /// Returns one value per second, omitting the last, incomplete second.
-    fn seconds(&self, pick: fn(&Second) -> Option<f64>) -> Vec<f64> {
-        let whole = self.timeline.split_last().map_or(&[][..], |(_, whole)| whole);
-        whole.iter().filter_map(pick).collect()
+    fn per_second_values(&self, metric: fn(&TimelineSample) -> Option<f64>) -> Vec<f64> {
+        let complete = self.timeline.split_last().map_or(&[][..], |(_, complete)| complete);
+        complete.iter().filter_map(metric).collect()
     }
 
     /// Describes the settings that differ, ignoring those that always do, such as the ID.
-    fn differing(&self, other: &Run) -> Vec<String> {
+    fn differing_settings(&self, other: &RunSummary) -> Vec<String> {
         const ALWAYS_DIFFERENT: [&str; 4] = ["id", "started_unix_ms", "seed", "partial"];
         let pairs = [(&self.run, &other.run), (&self.tool, &other.tool), (&self.host, &other.host)];
-        let settings = pairs.into_iter().flat_map(|(ours, theirs)| {
-            ours.iter().map(move |(name, value)| (name, value, theirs.get(name).unwrap_or(&Value::Null)))
+        let settings = pairs.into_iter().flat_map(|(left, right)| {
+            left.iter().map(move |(name, value)| (name, value, right.get(name).unwrap_or(&Value::Null)))
         });
-        let differing =
-            settings.filter(|(name, ours, theirs)| !ALWAYS_DIFFERENT.contains(&name.as_str()) && ours != theirs);
-        let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        differing.map(|(name, ours, theirs)| format!("{name} {} and {}", word(ours), word(theirs))).collect()
+        let differences =
+            settings.filter(|(name, left, right)| !ALWAYS_DIFFERENT.contains(&name.as_str()) && left != right);
+        let format_setting = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        differences
+            .map(|(name, left, right)| format!("{name} {} and {}", format_setting(left), format_setting(right)))
+            .collect()
     }
 }
 
 /// Returns the random variation expected between two means, relative to the mean, or `None` if a run has too few
 /// samples.
-fn noise(before: &[f64], after: &[f64]) -> Option<f64> {
+fn relative_noise(before: &[f64], after: &[f64]) -> Option<f64> {
     let relative_error = |values: &[f64]| {
         let count = values.len() as f64;
         let mean = values.iter().sum::<f64>() / count;
@@ -205,10 +218,10 @@ fn noise(before: &[f64], after: &[f64]) -> Option<f64> {
 }
 
 /// Returns the random variation expected between two success rates: two standard errors of the difference.
-fn share_noise(before: &Run, after: &Run) -> f64 {
-    let variance = |run: &Run| {
-        let share = run.metrics.success_rate;
-        share * (1.0 - share) / run.totals.requests.max(1) as f64
+fn success_rate_noise(before: &RunSummary, after: &RunSummary) -> f64 {
+    let variance = |run: &RunSummary| {
+        let rate = run.metrics.success_rate;
+        rate * (1.0 - rate) / run.totals.requests.max(1) as f64
     };
     2.0 * (variance(before) + variance(after)).sqrt()
 }
@@ -218,10 +231,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_noise_grows_with_the_variation_between_seconds() {
-        assert_eq!(noise(&[100.0; 20], &[103.0; 20]), Some(MIN_NOISE));
+    fn noise_grows_with_sample_variance() {
+        assert_eq!(relative_noise(&[100.0; 20], &[103.0; 20]), Some(MIN_NOISE));
         let varying: Vec<f64> = (0..20).map(|second| if second % 2 == 0 { 50.0 } else { 150.0 }).collect();
-        assert!(noise(&varying, &varying).is_some_and(|noise| (0.25..0.4).contains(&noise)));
-        assert_eq!(noise(&[100.0; 4], &[100.0; 20]), None);
+        assert!(relative_noise(&varying, &varying).is_some_and(|noise| (0.25..0.4).contains(&noise)));
+        assert_eq!(relative_noise(&[100.0; 4], &[100.0; 20]), None);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_client::ClientSettings;
-use image_cloud_client::web::dashboard::actions::{Buttons, Kill};
-use image_cloud_client::web::dashboard::request_stats::Answers;
+use image_cloud_client::web::dashboard::actions::{Buttons, KillFn};
+use image_cloud_client::web::dashboard::request_stats::ResponseStats;
 use image_cloud_client::web::dashboard::{self, LivePage};
 
 use crate::cluster::SharedCluster;
@@ -15,38 +15,38 @@ use crate::progress::Progress;
 use crate::terminal;
 
 /// Delay before a killed node is restarted.
-const DOWN_TIME: Duration = Duration::from_secs(8);
+const RESTART_DELAY: Duration = Duration::from_secs(8);
 
 /// Serves the page and prints its URL. Failure injection buttons are shown only for the demo's own cluster.
 pub fn open(
     settings: ClientSettings,
-    answers: &Answers,
-    own: Option<&SharedCluster>,
+    live_stats: &ResponseStats,
+    local_cluster: Option<&SharedCluster>,
     observer: &Arc<Observer>,
     progress: &Progress,
 ) -> Option<LivePage> {
-    let buttons = own.map_or_else(Buttons::default, |own| {
-        let killer = Arc::new(own.killer(DOWN_TIME));
+    let buttons = local_cluster.map_or_else(Buttons::default, |local_cluster| {
+        let killer = Arc::new(local_cluster.killer(RESTART_DELAY));
         let observer = observer.clone();
-        let kill: Kill = Arc::new(move |node| {
+        let kill: KillFn = Arc::new(move |node| {
             let (killer, observer) = (killer.clone(), observer.clone());
             Box::pin(async move {
                 killer(node).map_err(|error| error.to_string())?;
-                observer.note_killed(node, "killed on the live page");
-                Ok(format!("node {node} is killed, and starts again after {} s", DOWN_TIME.as_secs()))
+                observer.record_kill(node, "killed on the live page");
+                Ok(format!("node {node} is killed, and starts again after {} s", RESTART_DELAY.as_secs()))
             })
         });
         Buttons::All(Some(kill))
     });
     // Non-interactive demos may run concurrently, so use any free port.
-    let port = if terminal::is_watched() { dashboard::PORT } else { 0 };
-    match dashboard::open(port, settings, Some(answers.clone()), buttons) {
+    let port = if terminal::is_terminal() { dashboard::DEFAULT_PORT } else { 0 };
+    match dashboard::open(port, settings, Some(live_stats.clone()), buttons) {
         Ok(page) => {
-            progress.say(&format!("see it live: {}", page.address));
+            progress.println(&format!("see it live: {}", page.address));
             Some(page)
         }
         Err(error) => {
-            progress.say(&format!("the run has no page: {error}"));
+            progress.println(&format!("the run has no page: {error}"));
             None
         }
     }

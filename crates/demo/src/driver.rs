@@ -4,45 +4,45 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use image_cloud_base::time::{Moment, now, unix_millis};
-use image_cloud_client::runner::Inputs;
+use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_client::runner::StdinHandles;
 use image_cloud_client::{Cluster, FailTarget};
 
 use crate::clients::Counters;
-use crate::failure_scenario::{Command, Observation, Scenario};
-use crate::observer::{Observer, Snapshot, narrate};
+use crate::failure_scenario::{FailureCommand, Observation, Scenario};
+use crate::observer::{ClusterSnapshot, Observer, format_event};
 use crate::progress::{MovingRate, Progress};
 use crate::report::text;
 
 /// How often the observer polls the nodes.
-pub const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An event received at least this long after it occurred is marked as late.
-const LATE_MS: u64 = 1000;
+const LATE_EVENT_THRESHOLD_MS: u64 = 1000;
 /// How often the scenario is stepped and the progress bar redrawn.
-const STEP_EVERY: Duration = Duration::from_millis(50);
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
 pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix_ms: u64) {
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        for event in observer.look().await {
-            if let Some(text) = narrate(&event, start_unix_ms) {
+        for event in observer.poll().await {
+            if let Some(text) = format_event(&event, start_unix_ms) {
                 // An unreachable node reports its events only after it recovers.
-                let is_late = event.at_unix_ms + LATE_MS < unix_millis();
-                progress.say(&if is_late { format!("{text}, as it tells now") } else { text });
+                let is_late = event.at_unix_ms + LATE_EVENT_THRESHOLD_MS < unix_millis();
+                progress.println(&if is_late { format!("{text}, as it tells now") } else { text });
             }
         }
     }
 }
 
 /// Runs the failure scenario concurrently with the load.
-pub struct Driver {
+pub struct ScenarioDriver {
     /// Client for sending commands to the nodes.
     pub cluster: Cluster,
     /// Stdin handles of the demo's nodes, which work even during a simulated failure. `None` for an attached cluster.
-    pub inputs: Option<Inputs>,
+    pub inputs: Option<StdinHandles>,
     /// Tracks node states.
     pub observer: Arc<Observer>,
     /// Counts of completed and failed requests.
@@ -50,42 +50,44 @@ pub struct Driver {
     pub progress: Progress,
     /// Decides which nodes fail and when. `None` disables failure injection.
     pub scenario: Option<Scenario>,
-    pub start: Moment,
+    pub start: MonotonicTime,
     /// Error messages from failed commands, for the report.
     pub troubles: Vec<String>,
     /// Number of failures injected.
     pub commanded: u32,
 }
 
-impl Driver {
+impl ScenarioDriver {
     /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
     /// finish.
     pub async fn drive(&mut self) {
-        let mut ticks = tokio::time::interval(STEP_EVERY);
+        let mut ticks = tokio::time::interval(STEP_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut rate = MovingRate::default();
         loop {
             ticks.tick().await;
-            let (at, done) = (now().since(self.start), self.counters.done.load(Ordering::Relaxed));
+            let (elapsed, done) = (now().since(self.start), self.counters.done.load(Ordering::Relaxed));
             let failed = self.counters.failed.load(Ordering::Relaxed);
             let snapshot = self.observer.snapshot();
             let failed = if failed > 0 { format!("  {failed} failed") } else { String::new() };
-            self.progress.show(done, format!("{:.0}/s{failed}  nodes {}", rate.look(at, done), snapshot.marks()));
+            self.progress
+                .show(done, format!("{:.0}/s{failed}  nodes {}", rate.record(elapsed, done), snapshot.compact_line()));
             self.step(done, &snapshot).await;
         }
     }
 
     /// Advances the scenario by one step and executes its commands.
-    pub async fn step(&mut self, done: u64, snapshot: &Snapshot) {
+    pub async fn step(&mut self, done: u64, snapshot: &ClusterSnapshot) {
         let Some(scenario) = &mut self.scenario else { return };
-        let seen = observation(now().since(self.start), done, snapshot);
-        for command in scenario.step(&seen) {
-            match perform(&self.cluster, self.inputs.as_ref(), &command).await {
+        let observed = build_observation(now().since(self.start), done, snapshot);
+        for command in scenario.step(&observed) {
+            match execute_command(&self.cluster, self.inputs.as_ref(), &command).await {
                 Ok(line) => {
-                    self.commanded += u32::from(matches!(command, Command::Fail { .. }));
-                    self.progress.say(&format!("{}  {line}", text::moment(now().since(self.start).as_secs_f64())));
+                    self.commanded += u32::from(matches!(command, FailureCommand::Fail { .. }));
+                    self.progress
+                        .println(&format!("{}  {line}", text::format_offset(now().since(self.start).as_secs_f64())));
                 }
-                Err(trouble) => self.troubles.push(trouble),
+                Err(error) => self.troubles.push(error),
             }
         }
     }
@@ -97,9 +99,9 @@ impl Driver {
 }
 
 /// Builds the input for [`Scenario`] and for the random failures after the report.
-pub fn observation(at: Duration, done: u64, snapshot: &Snapshot) -> Observation {
+pub fn build_observation(elapsed: Duration, done: u64, snapshot: &ClusterSnapshot) -> Observation {
     Observation {
-        now: at,
+        now: elapsed,
         done,
         nodes: snapshot.nodes.clone(),
         coordinator: snapshot.coordinator.map(|leadership| leadership.node),
@@ -110,16 +112,20 @@ pub fn observation(at: Duration, done: u64, snapshot: &Snapshot) -> Observation 
 ///
 /// # Errors
 /// Returns a user-facing message if the node did not accept the command.
-pub async fn perform(cluster: &Cluster, inputs: Option<&Inputs>, command: &Command) -> Result<String, String> {
+pub async fn execute_command(
+    cluster: &Cluster,
+    inputs: Option<&StdinHandles>,
+    command: &FailureCommand,
+) -> Result<String, String> {
     match command {
-        Command::Fail { node, duration } => {
+        FailureCommand::Fail { node, duration } => {
             let seconds = duration.as_secs_f64();
             match cluster.fail(FailTarget::Node(*node), *duration).await {
                 Ok(_) => Ok(format!("node {node} is told to fail for at most {seconds:.1} s")),
                 Err(error) => Err(format!("node {node} could not be told to fail for {seconds:.1} s: {error}")),
             }
         }
-        Command::Recover { node } => match inputs.map(|inputs| inputs.end_failure(*node)) {
+        FailureCommand::Recover { node } => match inputs.map(|inputs| inputs.end_failure(*node)) {
             Some(Ok(())) => Ok(format!("node {node} is told to recover")),
             Some(Err(error)) => Err(format!("node {node} could not be told to recover: {error}")),
             None => Err(format!("node {node} could not be told to recover: it is not a child of this process")),

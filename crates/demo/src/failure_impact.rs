@@ -3,9 +3,9 @@
 use image_cloud_base::id::NodeId;
 use serde::Serialize;
 
-use crate::outages::{AnswerTimes, Failure};
-use crate::record::Record;
-use crate::write_probe::Write;
+use crate::outages::{Failure, ResponseTimeline};
+use crate::record::RequestRecord;
+use crate::write_probe::WriteSample;
 
 /// Metrics for normal operation, or for one failure up to the node becoming Active again.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -23,12 +23,12 @@ pub struct Period {
     /// Longest gap between responses.
     pub longest_silence_ms: Option<f64>,
     /// Key-value write statistics. `None` if there were no writes.
-    pub writes: Option<Writes>,
+    pub writes: Option<WriteStats>,
 }
 
 /// Statistics of the sequential probe writes to the key-value store.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Writes {
+pub struct WriteStats {
     /// Number of acknowledged writes.
     pub done: u64,
     /// Number of failed writes.
@@ -41,79 +41,81 @@ pub struct Writes {
 type Span = (f64, f64);
 
 /// Returns normal operation first, then each failure that overlaps the load.
-pub fn periods(failures: &[Failure], records: &[Record], writes: &[Write]) -> Vec<Period> {
-    let load = AnswerTimes::of(records);
-    let away: Vec<(NodeId, Span)> = failures
+pub fn compute_periods(failures: &[Failure], records: &[RequestRecord], writes: &[WriteSample]) -> Vec<Period> {
+    let timeline = ResponseTimeline::from_records(records);
+    let outages: Vec<(NodeId, Span)> = failures
         .iter()
         .map(|failure| {
-            (failure.node, (failure.from_s.max(0.0), failure.active_again_s.unwrap_or(load.end).min(load.end)))
+            (failure.node, (failure.from_s.max(0.0), failure.active_again_s.unwrap_or(timeline.end).min(timeline.end)))
         })
         .filter(|(_, (from, until))| from < until)
         .collect();
     let mut normal = Vec::new();
     let mut covered = 0.0;
-    for (_, (from, until)) in &away {
+    for (_, (from, until)) in &outages {
         if *from > covered {
             normal.push((covered, *from));
         }
         covered = until.max(covered);
     }
-    if load.end > covered {
-        normal.push((covered, load.end));
+    if timeline.end > covered {
+        normal.push((covered, timeline.end));
     }
-    let overlaps_failure = |began: f64, finished: f64| away.iter().any(|(_, span)| overlaps(*span, began, finished));
-    let mut periods =
-        vec![period(None, &normal, &load, records, writes, |began, finished| !overlaps_failure(began, finished))];
-    periods.extend(away.iter().map(|(node, span)| {
-        let is_of_period = |began, finished| overlaps(*span, began, finished);
-        period(Some(*node), &[*span], &load, records, writes, is_of_period)
+    let overlaps_failure = |start: f64, finished: f64| outages.iter().any(|(_, span)| overlaps(*span, start, finished));
+    let mut periods = vec![summarize_period(None, &normal, &timeline, records, writes, |start, finished| {
+        !overlaps_failure(start, finished)
+    })];
+    periods.extend(outages.iter().map(|(node, span)| {
+        let overlaps_period = |start, finished| overlaps(*span, start, finished);
+        summarize_period(Some(*node), &[*span], &timeline, records, writes, overlaps_period)
     }));
     periods
 }
 
-fn overlaps((from, until): Span, began: f64, finished: f64) -> bool {
-    began <= until && finished >= from
+fn overlaps((from, until): Span, start: f64, finished: f64) -> bool {
+    start <= until && finished >= from
 }
 
-/// Computes the metrics for one period. `is_of_period` tests whether a time span overlaps it. A response counts in the
+/// Computes the metrics for one period. `overlaps_period` tests whether a time span overlaps it. A response counts in the
 /// period in which it arrived. A request's latency counts in every failure it overlaps, or in normal operation if it
 /// overlaps none.
-fn period(
+fn summarize_period(
     failed: Option<NodeId>,
     spans: &[Span],
-    load: &AnswerTimes,
-    records: &[Record],
-    writes: &[Write],
-    is_of_period: impl Fn(f64, f64) -> bool,
+    timeline: &ResponseTimeline,
+    records: &[RequestRecord],
+    writes: &[WriteSample],
+    overlaps_period: impl Fn(f64, f64) -> bool,
 ) -> Period {
-    let right_answers = || records.iter().filter(|record| record.answered_by().is_some());
+    let successes = || records.iter().filter(|record| record.successful_node().is_some());
     let is_within = |at: f64| spans.iter().any(|(from, until)| (*from..=*until).contains(&at));
-    let answers = right_answers().filter(|record| is_within(record.finished.as_secs_f64())).count() as u64;
+    let response_count = successes().filter(|record| is_within(record.finished.as_secs_f64())).count() as u64;
     let seconds: f64 = spans.iter().map(|(from, until)| until - from).sum();
-    let waited_in_period = |record: &&Record| {
+    let was_pending = |record: &&RequestRecord| {
         let finished = record.finished.as_secs_f64();
-        is_of_period(finished - record.latency().as_secs_f64(), finished)
+        overlaps_period(finished - record.latency().as_secs_f64(), finished)
     };
     let mut latencies: Vec<f64> =
-        right_answers().filter(waited_in_period).map(|record| record.latency().as_secs_f64() * 1000.0).collect();
+        successes().filter(was_pending).map(|record| record.latency().as_secs_f64() * 1000.0).collect();
     latencies.sort_by(f64::total_cmp);
-    let silences = spans.iter().filter_map(|(from, until)| load.longest_gap_ms(*from, *until));
-    let touches = |write: &&Write| is_of_period(write.sent.as_secs_f64(), write.finished.as_secs_f64());
-    let longest_write = writes.iter().filter(touches).map(|write| write.finished.saturating_sub(write.sent)).max();
+    let gaps = spans.iter().filter_map(|(from, until)| timeline.longest_gap_ms(*from, *until));
+    let write_overlaps = |write: &&WriteSample| overlaps_period(write.sent.as_secs_f64(), write.finished.as_secs_f64());
+    let longest_write =
+        writes.iter().filter(write_overlaps).map(|write| write.finished.saturating_sub(write.sent)).max();
     // Count each write once, in the period in which it started.
-    let written: Vec<&Write> = writes.iter().filter(|write| is_within(write.sent.as_secs_f64())).collect();
-    let done = written.iter().filter(|write| write.is_done).count() as u64;
+    let started_writes: Vec<&WriteSample> = writes.iter().filter(|write| is_within(write.sent.as_secs_f64())).collect();
+    let done = started_writes.iter().filter(|write| write.is_done).count() as u64;
     Period {
         failed,
         seconds,
-        answers,
-        answers_per_sec: if seconds > 0.0 { answers as f64 / seconds } else { 0.0 },
+        answers: response_count,
+        answers_per_sec: if seconds > 0.0 { response_count as f64 / seconds } else { 0.0 },
         p50_ms: latencies.get(latencies.len().div_ceil(2).saturating_sub(1)).copied(),
         max_ms: latencies.last().copied(),
-        longest_silence_ms: silences.reduce(f64::max),
-        writes: longest_write.map(|longest| Writes {
+        longest_silence_ms: gaps.reduce(f64::max),
+        writes: longest_write.map(|longest| WriteStats {
             done,
-            failed: written.len() as u64 - done,
+            failed: started_writes.len() as u64 - done,
             max_ms: longest.as_secs_f64() * 1000.0,
         }),
     }
@@ -128,40 +130,40 @@ mod tests {
     use crate::outages;
 
     #[test]
-    fn normal_operation_is_the_time_without_failures() {
+    fn normal_period_excludes_failures() {
         // Ten responses per second until 6 s, with a gap from 2.0 s (node 1 fails) to 2.5 s. Node 1 is Active again at
         // 4.14 s.
-        let moments = (1..=60).map(|turn| turn * 100).filter(|at| !(2001..2500).contains(at));
-        let records: Vec<Record> = moments.map(|at| fixture::answered(at, 2, at - 40, at)).collect();
-        let write = |sent, finished, is_done| Write {
+        let timestamps = (1..=60).map(|index| index * 100).filter(|at| !(2001..2500).contains(at));
+        let records: Vec<RequestRecord> = timestamps.map(|at| fixture::success_record(at, 2, at - 40, at)).collect();
+        let write = |sent, finished, is_done| WriteSample {
             sent: Duration::from_millis(sent),
             finished: Duration::from_millis(finished),
             is_done,
         };
         let writes = [write(1000, 1010, true), write(2050, 2300, true), write(5000, 5005, false)];
-        let failures = outages::failures(&fixture::events(), &[], &records, START_UNIX_MS);
-        let [normal, failure] = periods(&failures, &records, &writes).try_into().unwrap();
+        let failures = outages::extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
+        let [normal, failure] = compute_periods(&failures, &records, &writes).try_into().unwrap();
         assert_eq!((normal.failed, failure.failed), (None, Some(NodeId(1))));
         assert!((normal.seconds - 3.86).abs() < 1e-6 && (failure.seconds - 2.14).abs() < 1e-6);
         assert_eq!((normal.p50_ms, failure.max_ms), (Some(40.0), Some(40.0)));
-        assert!(failure.longest_silence_ms.is_some_and(|silence| (silence - 500.0).abs() < 1.0), "{failure:?}");
-        assert!(normal.longest_silence_ms.is_some_and(|silence| silence < 101.0), "{normal:?}");
-        assert_eq!(failure.writes, Some(Writes { done: 1, failed: 0, max_ms: 250.0 }));
-        assert_eq!(normal.writes, Some(Writes { done: 1, failed: 1, max_ms: 10.0 }));
+        assert!(failure.longest_silence_ms.is_some_and(|gap| (gap - 500.0).abs() < 1.0), "{failure:?}");
+        assert!(normal.longest_silence_ms.is_some_and(|gap| gap < 101.0), "{normal:?}");
+        assert_eq!(failure.writes, Some(WriteStats { done: 1, failed: 0, max_ms: 250.0 }));
+        assert_eq!(normal.writes, Some(WriteStats { done: 1, failed: 1, max_ms: 10.0 }));
     }
 
     #[test]
-    fn a_run_without_failures_and_answers_has_one_empty_period() {
-        let found = periods(&[], &[], &[]);
-        assert_eq!((found.len(), found[0].answers, found[0].p50_ms, found[0].writes.clone()), (1, 0, None, None));
+    fn empty_run_has_one_empty_period() {
+        let actual = compute_periods(&[], &[], &[]);
+        assert_eq!((actual.len(), actual[0].answers, actual[0].p50_ms, actual[0].writes.clone()), (1, 0, None, None));
     }
 
     #[test]
-    fn a_latency_counts_in_each_failure_that_it_overlaps() {
+    fn latency_counts_in_each_overlapping_failure() {
         // The second request is sent while node 1 is down (2.0 s to 4.14 s) and completes long after.
-        let records = [fixture::answered(0, 2, 100, 140), fixture::answered(1, 2, 3000, 9900)];
-        let failures = outages::failures(&fixture::events(), &[], &records, START_UNIX_MS);
-        let [normal, failure] = periods(&failures, &records, &[]).try_into().unwrap();
+        let records = [fixture::success_record(0, 2, 100, 140), fixture::success_record(1, 2, 3000, 9900)];
+        let failures = outages::extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
+        let [normal, failure] = compute_periods(&failures, &records, &[]).try_into().unwrap();
         assert_eq!((normal.max_ms, failure.max_ms), (Some(40.0), Some(6900.0)));
         assert_eq!((normal.answers, failure.answers), (2, 0), "the answer itself came when all nodes were there");
     }

@@ -16,30 +16,30 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 /// Minimum duration of a scenario failure.
-pub const SHORTEST: Duration = Duration::from_secs(1);
+pub const MIN_FAILURE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum duration of a scenario failure.
-pub const LONGEST: Duration = Duration::from_secs(5);
+pub const MAX_FAILURE_DURATION: Duration = Duration::from_secs(5);
 /// Percentage of completed requests at which the first failure starts.
-const FIRST_AT_PERCENT: u64 = 25;
+const FIRST_FAILURE_PERCENT: u64 = 25;
 /// Percentage of completed requests after which the second failure can start.
-const SECOND_AT_PERCENT: u64 = 65;
+const SECOND_FAILURE_PERCENT: u64 = 65;
 /// Percentage of the requests that each failure spans.
-const SPAN_PERCENT: u64 = 20;
+const FAILURE_SPAN_PERCENT: u64 = 20;
 
 /// How a failure ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
-    /// The node receives [`Command::Recover`].
+pub enum RecoveryMode {
+    /// The node receives [`FailureCommand::Recover`].
     OnCommand,
-    /// The node recovers on its own after the duration in [`Command::Fail`].
+    /// The node recovers on its own after the duration in [`FailureCommand::Fail`].
     Estimated,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct ScenarioSettings {
     /// Total number of requests in the run.
     pub total: u64,
-    pub ending: Ending,
+    pub ending: RecoveryMode,
 }
 
 /// A snapshot of the run's progress and node states.
@@ -63,11 +63,11 @@ impl Observation {
 
 /// A command for the caller to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Command {
+pub enum FailureCommand {
     /// Inject a failure into a node.
     Fail {
         node: NodeId,
-        /// Duration of the failure, unless [`Command::Recover`] ends it early.
+        /// Duration of the failure, unless [`FailureCommand::Recover`] ends it early.
         duration: Duration,
     },
     /// End a node's failure.
@@ -76,22 +76,22 @@ pub enum Command {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    Waiting { failures_so_far: u64 },
-    Failing { failures_so_far: u64, node: NodeId, since: Duration, duration: Duration },
+    Waiting { completed_failures: u64 },
+    Failing { completed_failures: u64, node: NodeId, since: Duration, duration: Duration },
 }
 
 /// State machine for the failure scenario.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    settings: Settings,
+    settings: ScenarioSettings,
     phase: Phase,
-    failed_before: Option<NodeId>,
+    last_failed: Option<NodeId>,
 }
 
 impl Scenario {
     /// Creates a scenario with no failures yet.
-    pub fn new(settings: Settings) -> Self {
-        Scenario { settings, phase: Phase::Waiting { failures_so_far: 0 }, failed_before: None }
+    pub fn new(settings: ScenarioSettings) -> Self {
+        Scenario { settings, phase: Phase::Waiting { completed_failures: 0 }, last_failed: None }
     }
 
     /// Returns whether an injected failure is still in progress.
@@ -100,66 +100,67 @@ impl Scenario {
     }
 
     /// Advances the scenario and returns the commands that are due.
-    pub fn step(&mut self, seen: &Observation) -> Vec<Command> {
+    pub fn step(&mut self, observed: &Observation) -> Vec<FailureCommand> {
         match self.phase {
-            Phase::Waiting { failures_so_far } => self.begin(failures_so_far, seen),
-            Phase::Failing { failures_so_far, node, since, duration } => {
-                let lasted = seen.now.saturating_sub(since);
+            Phase::Waiting { completed_failures } => self.try_start_failure(completed_failures, observed),
+            Phase::Failing { completed_failures, node, since, duration } => {
+                let elapsed = observed.now.saturating_sub(since);
                 let is_over = match self.settings.ending {
-                    Ending::OnCommand => {
-                        let enough = self.percent_done(seen) >= Self::start_percent(failures_so_far) + SPAN_PERCENT;
-                        lasted >= LONGEST || (lasted >= SHORTEST && enough)
+                    RecoveryMode::OnCommand => {
+                        let is_span_complete = self.percent_done(observed)
+                            >= Self::start_percent(completed_failures) + FAILURE_SPAN_PERCENT;
+                        elapsed >= MAX_FAILURE_DURATION || (elapsed >= MIN_FAILURE_DURATION && is_span_complete)
                     }
-                    Ending::Estimated => lasted >= duration,
+                    RecoveryMode::Estimated => elapsed >= duration,
                 };
                 if !is_over {
                     return Vec::new();
                 }
-                self.failed_before = Some(node);
-                self.phase = Phase::Waiting { failures_so_far: failures_so_far + 1 };
+                self.last_failed = Some(node);
+                self.phase = Phase::Waiting { completed_failures: completed_failures + 1 };
                 match self.settings.ending {
-                    Ending::OnCommand => vec![Command::Recover { node }],
-                    Ending::Estimated => Vec::new(),
+                    RecoveryMode::OnCommand => vec![FailureCommand::Recover { node }],
+                    RecoveryMode::Estimated => Vec::new(),
                 }
             }
         }
     }
 
-    fn begin(&mut self, failures_so_far: u64, seen: &Observation) -> Vec<Command> {
-        let is_due = failures_so_far < 2 && self.percent_done(seen) >= Self::start_percent(failures_so_far);
+    fn try_start_failure(&mut self, completed_failures: u64, observed: &Observation) -> Vec<FailureCommand> {
+        let is_due = completed_failures < 2 && self.percent_done(observed) >= Self::start_percent(completed_failures);
         // A failure would have no effect once all requests have completed.
-        if !is_due || !seen.all_active() || seen.done >= self.settings.total {
+        if !is_due || !observed.all_active() || observed.done >= self.settings.total {
             return Vec::new();
         }
-        let chosen = if failures_so_far == 0 {
-            seen.coordinator
+        let victim = if completed_failures == 0 {
+            observed.coordinator
         } else {
-            let others = || seen.nodes.keys().copied().filter(|node| Some(*node) != self.failed_before);
-            others().find(|node| Some(*node) != seen.coordinator).or_else(|| others().next())
+            let others = || observed.nodes.keys().copied().filter(|node| Some(*node) != self.last_failed);
+            others().find(|node| Some(*node) != observed.coordinator).or_else(|| others().next())
         };
-        let Some(node) = chosen else { return Vec::new() };
+        let Some(node) = victim else { return Vec::new() };
         let duration = match self.settings.ending {
-            Ending::OnCommand => LONGEST,
-            Ending::Estimated => self.estimate(seen),
+            RecoveryMode::OnCommand => MAX_FAILURE_DURATION,
+            RecoveryMode::Estimated => self.estimate_duration(observed),
         };
-        self.phase = Phase::Failing { failures_so_far, node, since: seen.now, duration };
-        vec![Command::Fail { node, duration }]
+        self.phase = Phase::Failing { completed_failures, node, since: observed.now, duration };
+        vec![FailureCommand::Fail { node, duration }]
     }
 
-    const fn start_percent(failures_so_far: u64) -> u64 {
-        if failures_so_far == 0 { FIRST_AT_PERCENT } else { SECOND_AT_PERCENT }
+    const fn start_percent(completed_failures: u64) -> u64 {
+        if completed_failures == 0 { FIRST_FAILURE_PERCENT } else { SECOND_FAILURE_PERCENT }
     }
 
-    fn percent_done(&self, seen: &Observation) -> u64 {
-        seen.done * 100 / self.settings.total.max(1)
+    fn percent_done(&self, observed: &Observation) -> u64 {
+        observed.done * 100 / self.settings.total.max(1)
     }
 
     /// Estimates how long the next 20% of the requests will take at the current rate with one node down.
-    fn estimate(&self, seen: &Observation) -> Duration {
-        let nodes = seen.nodes.len().max(2) as f64;
-        let share = self.settings.total as f64 * SPAN_PERCENT as f64 / 100.0;
-        let seconds = seen.now.as_secs_f64() / seen.done.max(1) as f64 * share * nodes / (nodes - 1.0);
-        Duration::from_millis((seconds * 1000.0) as u64).clamp(SHORTEST, LONGEST)
+    fn estimate_duration(&self, observed: &Observation) -> Duration {
+        let nodes = observed.nodes.len().max(2) as f64;
+        let span_requests = self.settings.total as f64 * FAILURE_SPAN_PERCENT as f64 / 100.0;
+        let seconds = observed.now.as_secs_f64() / observed.done.max(1) as f64 * span_requests * nodes / (nodes - 1.0);
+        Duration::from_millis((seconds * 1000.0) as u64).clamp(MIN_FAILURE_DURATION, MAX_FAILURE_DURATION)
     }
 }
 
@@ -167,33 +168,33 @@ impl Scenario {
 /// seconds.
 #[derive(Debug)]
 pub struct RandomFailures {
-    generator: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     next_draw: Duration,
 }
 
 impl RandomFailures {
-    const EVERY: Duration = Duration::from_secs(30);
+    const DRAW_INTERVAL: Duration = Duration::from_secs(30);
     const PROBABILITY: f64 = 0.2;
     const DURATION_MS: std::ops::RangeInclusive<u64> = 10_000..=20_000;
 
     /// Creates the schedule. The first draw is 30 seconds after `now`.
     pub fn new(seed: u64, now: Duration) -> Self {
-        RandomFailures { generator: Xoshiro256PlusPlus::seed_from_u64(seed), next_draw: now + Self::EVERY }
+        RandomFailures { rng: Xoshiro256PlusPlus::seed_from_u64(seed), next_draw: now + Self::DRAW_INTERVAL }
     }
 
     /// Returns the commands that are due.
-    pub fn step(&mut self, seen: &Observation) -> Vec<Command> {
-        if seen.now < self.next_draw {
+    pub fn step(&mut self, observed: &Observation) -> Vec<FailureCommand> {
+        if observed.now < self.next_draw {
             return Vec::new();
         }
-        self.next_draw = seen.now + Self::EVERY;
+        self.next_draw = observed.now + Self::DRAW_INTERVAL;
         let mut commands = Vec::new();
-        for (node, state) in &seen.nodes {
+        for (node, state) in &observed.nodes {
             // Draw for every node, even one that is down, so that node states do not affect the random sequence.
-            let fails = self.generator.random_bool(Self::PROBABILITY);
-            let duration = Duration::from_millis(self.generator.random_range(Self::DURATION_MS));
-            if fails && *state == Some(NodeState::Active) {
-                commands.push(Command::Fail { node: *node, duration });
+            let should_fail = self.rng.random_bool(Self::PROBABILITY);
+            let duration = Duration::from_millis(self.rng.random_range(Self::DURATION_MS));
+            if should_fail && *state == Some(NodeState::Active) {
+                commands.push(FailureCommand::Fail { node: *node, duration });
             }
         }
         commands
@@ -206,130 +207,131 @@ mod tests {
 
     const ACTIVE: Option<NodeState> = Some(NodeState::Active);
 
-    fn seen(now_ms: u64, done: u64, coordinator: u16, states: [Option<NodeState>; 3]) -> Observation {
+    fn observe(now_ms: u64, done: u64, coordinator: u16, states: [Option<NodeState>; 3]) -> Observation {
         let nodes = (1..).map(NodeId).zip(states).collect();
         Observation { now: Duration::from_millis(now_ms), done, nodes, coordinator: Some(NodeId(coordinator)) }
     }
 
-    fn run(ending: Ending, observations: &[Observation]) -> Vec<Vec<Command>> {
-        let mut scenario = Scenario::new(Settings { total: 1000, ending });
+    fn run(ending: RecoveryMode, observations: &[Observation]) -> Vec<Vec<FailureCommand>> {
+        let mut scenario = Scenario::new(ScenarioSettings { total: 1000, ending });
         observations.iter().map(|observation| scenario.step(observation)).collect()
     }
 
-    fn fail(node: u16, duration_ms: u64) -> Vec<Command> {
-        vec![Command::Fail { node: NodeId(node), duration: Duration::from_millis(duration_ms) }]
+    fn fail(node: u16, duration_ms: u64) -> Vec<FailureCommand> {
+        vec![FailureCommand::Fail { node: NodeId(node), duration: Duration::from_millis(duration_ms) }]
     }
 
-    fn recover(node: u16) -> Vec<Command> {
-        vec![Command::Recover { node: NodeId(node) }]
+    fn recover(node: u16) -> Vec<FailureCommand> {
+        vec![FailureCommand::Recover { node: NodeId(node) }]
     }
 
     #[test]
-    fn the_coordinator_fails_from_25_to_45_per_cent_and_another_node_from_65_when_all_are_active() {
+    fn coordinator_fails_at_25_percent_and_another_node_at_65() {
         let commands = run(
-            Ending::OnCommand,
+            RecoveryMode::OnCommand,
             &[
-                seen(0, 0, 2, [ACTIVE; 3]),
-                seen(2490, 249, 2, [ACTIVE; 3]),
-                seen(2500, 250, 2, [ACTIVE; 3]),
-                seen(3600, 400, 1, [ACTIVE, None, ACTIVE]),
-                seen(4500, 450, 1, [ACTIVE, None, ACTIVE]),
-                seen(6500, 650, 1, [ACTIVE, Some(NodeState::Recovering), ACTIVE]),
-                seen(6600, 660, 1, [ACTIVE; 3]),
-                seen(8500, 849, 1, [ACTIVE, ACTIVE, None]),
-                seen(8600, 850, 1, [ACTIVE, ACTIVE, None]),
-                seen(9900, 990, 1, [ACTIVE; 3]),
+                observe(0, 0, 2, [ACTIVE; 3]),
+                observe(2490, 249, 2, [ACTIVE; 3]),
+                observe(2500, 250, 2, [ACTIVE; 3]),
+                observe(3600, 400, 1, [ACTIVE, None, ACTIVE]),
+                observe(4500, 450, 1, [ACTIVE, None, ACTIVE]),
+                observe(6500, 650, 1, [ACTIVE, Some(NodeState::Recovering), ACTIVE]),
+                observe(6600, 660, 1, [ACTIVE; 3]),
+                observe(8500, 849, 1, [ACTIVE, ACTIVE, None]),
+                observe(8600, 850, 1, [ACTIVE, ACTIVE, None]),
+                observe(9900, 990, 1, [ACTIVE; 3]),
             ],
         );
-        let nothing = Vec::new;
+        let no_commands = Vec::new;
         assert_eq!(
             commands,
             [
-                nothing(),
-                nothing(),
+                no_commands(),
+                no_commands(),
                 fail(2, 5000),
-                nothing(),
+                no_commands(),
                 recover(2),
-                nothing(),
+                no_commands(),
                 fail(3, 5000),
-                nothing(),
+                no_commands(),
                 recover(3),
-                nothing()
+                no_commands()
             ]
         );
     }
 
     #[test]
-    fn a_failure_lasts_a_second_at_least_and_five_at_most() {
+    fn failure_lasts_between_one_and_five_seconds() {
         let fast = run(
-            Ending::OnCommand,
+            RecoveryMode::OnCommand,
             &[
-                seen(100, 250, 1, [ACTIVE; 3]),
-                seen(1099, 900, 2, [None, ACTIVE, ACTIVE]),
-                seen(1100, 1000, 2, [None, ACTIVE, ACTIVE]),
+                observe(100, 250, 1, [ACTIVE; 3]),
+                observe(1099, 900, 2, [None, ACTIVE, ACTIVE]),
+                observe(1100, 1000, 2, [None, ACTIVE, ACTIVE]),
             ],
         );
         assert_eq!(fast, [fail(1, 5000), vec![], recover(1)]);
         let slow = run(
-            Ending::OnCommand,
+            RecoveryMode::OnCommand,
             &[
-                seen(100, 250, 1, [ACTIVE; 3]),
-                seen(5099, 260, 2, [None, ACTIVE, ACTIVE]),
-                seen(5100, 260, 2, [None, ACTIVE, ACTIVE]),
+                observe(100, 250, 1, [ACTIVE; 3]),
+                observe(5099, 260, 2, [None, ACTIVE, ACTIVE]),
+                observe(5100, 260, 2, [None, ACTIVE, ACTIVE]),
             ],
         );
         assert_eq!(slow, [fail(1, 5000), vec![], recover(1)]);
     }
 
     #[test]
-    fn without_a_recover_command_the_length_of_a_failure_is_estimated() {
+    fn duration_is_estimated_without_recover_command() {
         // 250 requests took 2 s, so 200 more take 1.6 s with three nodes and 1.5 times as long with two.
         let commands = run(
-            Ending::Estimated,
+            RecoveryMode::Estimated,
             &[
-                seen(2000, 250, 1, [ACTIVE; 3]),
-                seen(4399, 420, 2, [None, ACTIVE, ACTIVE]),
-                seen(4400, 460, 2, [ACTIVE; 3]),
-                seen(6500, 650, 2, [ACTIVE; 3]),
+                observe(2000, 250, 1, [ACTIVE; 3]),
+                observe(4399, 420, 2, [None, ACTIVE, ACTIVE]),
+                observe(4400, 460, 2, [ACTIVE; 3]),
+                observe(6500, 650, 2, [ACTIVE; 3]),
             ],
         );
         assert_eq!(commands, [fail(1, 2400), vec![], vec![], fail(3, 3000)]);
     }
 
     #[test]
-    fn no_node_fails_without_a_coordinator_or_without_requests_left() {
-        let mut lost = seen(2500, 250, 1, [ACTIVE; 3]);
-        lost.coordinator = None;
-        assert_eq!(run(Ending::OnCommand, &[lost]), [vec![]]);
-        assert_eq!(run(Ending::OnCommand, &[seen(900, 1000, 1, [ACTIVE; 3])]), [vec![]]);
+    fn no_failure_without_coordinator_or_remaining_requests() {
+        let mut no_coordinator = observe(2500, 250, 1, [ACTIVE; 3]);
+        no_coordinator.coordinator = None;
+        assert_eq!(run(RecoveryMode::OnCommand, &[no_coordinator]), [vec![]]);
+        assert_eq!(run(RecoveryMode::OnCommand, &[observe(900, 1000, 1, [ACTIVE; 3])]), [vec![]]);
     }
 
     #[test]
-    fn a_single_node_fails_once_only() {
-        let alone = |now_ms, done| Observation {
+    fn single_node_fails_only_once() {
+        let single_node = |now_ms, done| Observation {
             now: Duration::from_millis(now_ms),
             done,
             nodes: [(NodeId(1), ACTIVE)].into(),
             coordinator: Some(NodeId(1)),
         };
-        let commands = run(Ending::OnCommand, &[alone(100, 250), alone(1200, 450), alone(2000, 700)]);
+        let commands =
+            run(RecoveryMode::OnCommand, &[single_node(100, 250), single_node(1200, 450), single_node(2000, 700)]);
         assert_eq!(commands, [fail(1, 5000), recover(1), vec![]]);
     }
 
     #[test]
-    fn random_failures_follow_the_seed_with_the_documented_probability_and_length() {
+    fn random_failures_are_seeded_and_match_documented_distribution() {
         let commands_for = |seed| {
             let mut failures = RandomFailures::new(seed, Duration::ZERO);
-            (1..=400u64).map(|turn| failures.step(&seen(turn * 15_000, 0, 1, [ACTIVE; 3]))).collect::<Vec<_>>()
+            (1..=400u64).map(|tick| failures.step(&observe(tick * 15_000, 0, 1, [ACTIVE; 3]))).collect::<Vec<_>>()
         };
         assert_eq!(commands_for(5), commands_for(5));
-        let commands: Vec<Command> = commands_for(5).into_iter().flatten().collect();
+        let commands: Vec<FailureCommand> = commands_for(5).into_iter().flatten().collect();
         // 200 draws for three nodes at 20% give an expected 120 failures, with a standard deviation of 10.
         assert!((80..=160).contains(&commands.len()), "seed 5: {}", commands.len());
         for command in commands {
-            let Command::Fail { duration, .. } = command else { panic!("a random failure ends by itself") };
+            let FailureCommand::Fail { duration, .. } = command else { panic!("a random failure ends by itself") };
             assert!((10.0..=20.0).contains(&duration.as_secs_f64()));
         }
-        assert!(RandomFailures::new(5, Duration::ZERO).step(&seen(29_999, 0, 1, [ACTIVE; 3])).is_empty());
+        assert!(RandomFailures::new(5, Duration::ZERO).step(&observe(29_999, 0, 1, [ACTIVE; 3])).is_empty());
     }
 }

@@ -2,37 +2,37 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_node::actor::process_stats;
 use sysinfo::System;
 
-use crate::report::{Host, Usage};
+use crate::report::{HostInfo, ResourceUsage};
 
-pub fn host() -> Host {
+pub fn host_info() -> HostInfo {
     let mut system = System::new();
     system.refresh_memory();
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    Host { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
+    HostInfo { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
 }
 
 /// Measures this process's resource usage from a starting point.
 #[derive(Debug)]
-pub struct OwnUsage {
-    began: Moment,
+pub struct UsageMeter {
+    started_at: MonotonicTime,
     cpu_before: Duration,
 }
 
-impl OwnUsage {
-    pub fn start() -> OwnUsage {
-        OwnUsage { began: now(), cpu_before: process_stats::usage().cpu }
+impl UsageMeter {
+    pub fn start() -> UsageMeter {
+        UsageMeter { started_at: now(), cpu_before: process_stats::usage().cpu }
     }
 
     /// Returns the usage so far. Memory is sampled only here, since it peaks at the end when all records are held.
-    pub fn usage(&self) -> Usage {
-        let process_stats::Usage { cpu, memory_bytes: memory_max_bytes } = process_stats::usage();
+    pub fn usage(&self) -> ResourceUsage {
+        let process_stats::ResourceUsage { cpu, memory_bytes: memory_max_bytes } = process_stats::usage();
         let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;
-        let seconds = now().since(self.began).as_secs_f64();
+        let seconds = now().since(self.started_at).as_secs_f64();
         let cpu_cores = if seconds > 0.0 { cpu_ms as f64 / 1000.0 / seconds } else { 0.0 };
-        Usage { cpu_ms, cpu_cores, memory_max_bytes }
+        ResourceUsage { cpu_ms, cpu_cores, memory_max_bytes }
     }
 }

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use image_cloud_image::synthetic_photo::{EncodingError, photographs};
+use image_cloud_image::synthetic_photo::{EncodingError, generate_photos};
 use image_cloud_image::{Format, Limits, capacity, probe};
 use thiserror::Error;
 
 /// An image file that the clients send.
 #[derive(Clone, Debug)]
-pub struct Picture {
+pub struct InputImage {
     pub name: String,
     /// The media subtype, e.g. `jpeg`.
     pub format: &'static str,
@@ -24,14 +24,14 @@ pub struct Picture {
 
 /// An error loading or generating the input images.
 #[derive(Debug, Error)]
-pub enum PictureError {
+pub enum InputImageError {
     #[error("cannot read --images {path}: {source}")]
     Directory { path: PathBuf, source: std::io::Error },
     #[error("--images {path} holds no picture ({skipped} other files); name a directory with pictures in it")]
     Empty { path: PathBuf, skipped: usize },
     #[error("--images {path} holds no picture that can be labelled; add a PNG, JPEG or WebP, or leave out --op label")]
     NoneToLabel { path: PathBuf },
-    #[error("the pictures in --images {path} take more than {} MiB; use fewer or smaller ones", TOTAL_LIMIT_BYTES >> 20)]
+    #[error("the pictures in --images {path} take more than {} MiB; use fewer or smaller ones", MAX_TOTAL_BYTES >> 20)]
     TooMuch { path: PathBuf },
     /// The encoder failed, which indicates a bug.
     #[error("cannot make the demo's pictures: {0}")]
@@ -39,74 +39,75 @@ pub enum PictureError {
 }
 
 /// Limit on the combined size of the images, which are all held in memory.
-const TOTAL_LIMIT_BYTES: u64 = 1 << 30;
+const MAX_TOTAL_BYTES: u64 = 1 << 30;
 
 /// Generates the eight test images for a seed.
 ///
 /// # Errors
-/// Returns only [`PictureError::Encoding`].
-pub fn make(seed: u64) -> Result<Vec<Picture>, PictureError> {
-    let made = photographs(seed)?.into_iter().zip(1..);
-    Ok(made
+/// Returns only [`InputImageError::Encoding`].
+pub fn generate(seed: u64) -> Result<Vec<InputImage>, InputImageError> {
+    let generated = generate_photos(seed)?.into_iter().zip(1..);
+    Ok(generated
         .map(|(photograph, number)| {
             let (format, extension) = if photograph.format == Format::Jpeg { ("jpeg", "jpg") } else { ("png", "png") };
             let (size, bytes) = (photograph.size, photograph.bytes.into());
-            Picture { name: format!("demo-{number}.{extension}"), format, size, takes_label: true, bytes }
+            InputImage { name: format!("demo-{number}.{extension}"), format, size, takes_label: true, bytes }
         })
         .collect())
 }
 
 /// Images loaded from the user's directory.
 #[derive(Debug)]
-pub struct OwnPictures {
+pub struct LoadedImages {
     /// The images, sorted by file name.
-    pub pictures: Vec<Picture>,
+    pub pictures: Vec<InputImage>,
     /// Names of the files that are not images.
     pub skipped: Vec<String>,
 }
 
 /// Capacity required for the demo's label.
-const LABEL_ROOM_BYTES: u64 = 64;
+const MIN_LABEL_CAPACITY_BYTES: u64 = 64;
 
 /// Loads every image in `directory` (not recursively), detecting images by content rather than by name. Label capacity
-/// is checked only if `labels` is set, because that requires decoding each image.
+/// is checked only if `check_label_capacity` is set, because that requires decoding each image.
 ///
 /// # Errors
 /// Fails if the directory cannot be read, contains no images, or exceeds the memory limit.
-pub fn load(directory: &Path, labels: bool) -> Result<OwnPictures, PictureError> {
-    let unreadable = |source| PictureError::Directory { path: directory.to_owned(), source };
+pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
+    let read_error = |source| InputImageError::Directory { path: directory.to_owned(), source };
     let mut paths = fs::read_dir(directory)
         .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>())
-        .map_err(unreadable)?;
+        .map_err(read_error)?;
     paths.sort();
-    let mut own = OwnPictures { pictures: Vec::new(), skipped: Vec::new() };
+    let mut loaded = LoadedImages { pictures: Vec::new(), skipped: Vec::new() };
     let mut total_bytes = 0;
     for path in paths.into_iter().filter(|path| path.is_file()) {
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         total_bytes += fs::metadata(&path).map_or(0, |metadata| metadata.len());
-        if total_bytes > TOTAL_LIMIT_BYTES {
-            return Err(PictureError::TooMuch { path: directory.to_owned() });
+        if total_bytes > MAX_TOTAL_BYTES {
+            return Err(InputImageError::TooMuch { path: directory.to_owned() });
         }
-        match fs::read(&path).ok().and_then(|bytes| Some((Format::of(&bytes)?, bytes))) {
-            Some((format, bytes)) => own.pictures.push(picture(name, format, bytes, labels)),
-            None => own.skipped.push(name),
+        match fs::read(&path).ok().and_then(|bytes| Some((Format::detect(&bytes)?, bytes))) {
+            Some((format, bytes)) => loaded.pictures.push(build_input_image(name, format, bytes, check_label_capacity)),
+            None => loaded.skipped.push(name),
         }
     }
-    if own.pictures.is_empty() {
-        return Err(PictureError::Empty { path: directory.to_owned(), skipped: own.skipped.len() });
+    if loaded.pictures.is_empty() {
+        return Err(InputImageError::Empty { path: directory.to_owned(), skipped: loaded.skipped.len() });
     }
-    Ok(own)
+    Ok(loaded)
 }
 
-fn picture(name: String, format: Format, bytes: Vec<u8>, labels: bool) -> Picture {
+fn build_input_image(name: String, format: Format, bytes: Vec<u8>, check_label_capacity: bool) -> InputImage {
     let limits = Limits::default();
     let media_type = format.media_type();
-    let has_room = || capacity(&bytes, &limits).is_ok_and(|capacity| capacity.label_bytes >= LABEL_ROOM_BYTES);
-    Picture {
+    let has_capacity =
+        || capacity(&bytes, &limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);
+    InputImage {
         name,
         format: media_type.strip_prefix("image/").unwrap_or(media_type),
         size: probe(&bytes, &limits).map_or((0, 0), |probe| (probe.width, probe.height)),
-        takes_label: labels && has_room(),
+        takes_label: check_label_capacity && has_capacity(),
         bytes: bytes.into(),
     }
 }
@@ -116,40 +117,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_pictures_follow_the_seed_and_have_realistic_sizes() {
-        let pictures = make(42).unwrap();
-        assert_eq!(pictures.len(), 8);
-        for (picture, again) in pictures.iter().zip(make(42).unwrap()) {
-            assert!(picture.bytes == again.bytes, "{} differs between two runs of one seed", picture.name);
-            let decoded = image::load_from_memory(&picture.bytes).unwrap();
-            assert_eq!((decoded.width(), decoded.height()), picture.size);
-            let kib = picture.bytes.len() >> 10;
-            let expected = if picture.format == "jpeg" { 60..=420 } else { 200..=1536 };
-            assert!(expected.contains(&kib), "{} {}: {kib} KiB", picture.name, picture.format);
+    fn generated_images_are_deterministic_with_realistic_sizes() {
+        let images = generate(42).unwrap();
+        assert_eq!(images.len(), 8);
+        for (input, regenerated) in images.iter().zip(generate(42).unwrap()) {
+            assert!(input.bytes == regenerated.bytes, "{} differs between two runs of one seed", input.name);
+            let decoded = image::load_from_memory(&input.bytes).unwrap();
+            assert_eq!((decoded.width(), decoded.height()), input.size);
+            let kib = input.bytes.len() >> 10;
+            let expected = if input.format == "jpeg" { 60..=420 } else { 200..=1536 };
+            assert!(expected.contains(&kib), "{} {}: {kib} KiB", input.name, input.format);
         }
-        assert!(make(43).unwrap()[0].bytes != pictures[0].bytes);
+        assert!(generate(43).unwrap()[0].bytes != images[0].bytes);
     }
 
     #[test]
-    fn pictures_are_recognized_by_content_and_other_files_are_skipped() {
+    fn images_are_detected_by_content_and_other_files_skipped() {
         let directory = tempfile::tempdir().unwrap();
-        let picture = &make(1).unwrap()[0];
-        fs::write(directory.path().join("holiday.dat"), &picture.bytes).unwrap();
+        let input = &generate(1).unwrap()[0];
+        fs::write(directory.path().join("holiday.dat"), &input.bytes).unwrap();
         fs::write(directory.path().join("iphone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
         fs::write(directory.path().join("notes.png"), "no picture at all").unwrap();
         fs::create_dir(directory.path().join("more")).unwrap();
-        let own = load(directory.path(), true).unwrap();
-        let found = |number: usize| {
-            let Picture { format, size, takes_label, .. } = own.pictures[number];
+        let loaded = load(directory.path(), true).unwrap();
+        let properties = |number: usize| {
+            let InputImage { format, size, takes_label, .. } = loaded.pictures[number];
             (format, size, takes_label)
         };
-        assert_eq!(own.pictures.len(), 2);
-        assert_eq!([found(0), found(1)], [("jpeg", (640, 480), true), ("heic", (0, 0), false)]);
-        assert_eq!(own.skipped, ["notes.png"]);
+        assert_eq!(loaded.pictures.len(), 2);
+        assert_eq!([properties(0), properties(1)], [("jpeg", (640, 480), true), ("heic", (0, 0), false)]);
+        assert_eq!(loaded.skipped, ["notes.png"]);
     }
 
     #[test]
-    fn the_error_for_an_empty_or_missing_directory_names_the_flag() {
+    fn empty_or_missing_directory_error_names_flag() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("notes.txt"), "x").unwrap();
         for path in [directory.path().to_owned(), directory.path().join("missing")] {

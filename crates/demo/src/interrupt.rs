@@ -5,18 +5,18 @@ use std::future::Future;
 
 use tokio::sync::watch;
 
-pub use image_cloud_base::signals::Interrupt;
-use image_cloud_base::signals::StopSignals;
+use image_cloud_base::signals::ShutdownListener;
+pub use image_cloud_base::signals::ShutdownSignal;
 
 /// Broadcasts the first signal received.
-pub struct Signals(watch::Receiver<Option<Interrupt>>);
+pub struct Signals(watch::Receiver<Option<ShutdownSignal>>);
 
 /// Installs the signal handlers.
 ///
 /// # Errors
 /// Fails if a handler cannot be registered.
 pub fn listen() -> std::io::Result<Signals> {
-    let mut signals = StopSignals::listen()?;
+    let mut signals = ShutdownListener::listen()?;
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
         // If all receivers are gone, the run is already over.
@@ -31,7 +31,7 @@ impl Signals {
     ///
     /// # Errors
     /// Returns the signal that interrupted the work.
-    pub async fn run_until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, Interrupt> {
+    pub async fn run_until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, ShutdownSignal> {
         let mut signals = self.0.clone();
         let signal = async {
             match signals.wait_for(Option::is_some).await {
@@ -42,7 +42,7 @@ impl Signals {
         tokio::select! {
             biased;
             signal = signal => Err(signal),
-            done = work => Ok(done),
+            output = work => Ok(output),
         }
     }
 }
@@ -52,16 +52,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_ends_with_the_first_signal_and_none_is_begun_after_it() {
+    async fn signal_cancels_running_and_later_work() {
         let (sender, receiver) = watch::channel(None);
         let signals = Signals(receiver);
         assert_eq!(signals.run_until_interrupted(async { 7 }).await, Ok(7));
-        let endless = signals.run_until_interrupted(async {
-            sender.send(Some(Interrupt::Terminated)).unwrap();
+        let pending_work = signals.run_until_interrupted(async {
+            sender.send(Some(ShutdownSignal::Terminated)).unwrap();
             std::future::pending::<()>().await;
         });
-        assert_eq!(endless.await, Err(Interrupt::Terminated));
-        let late = signals.run_until_interrupted(async { unreachable!("it was interrupted before") });
-        assert_eq!(late.await, Err::<(), _>(Interrupt::Terminated));
+        assert_eq!(pending_work.await, Err(ShutdownSignal::Terminated));
+        let after_signal = signals.run_until_interrupted(async { unreachable!("it was interrupted before") });
+        assert_eq!(after_signal.await, Err::<(), _>(ShutdownSignal::Terminated));
     }
 }

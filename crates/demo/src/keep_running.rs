@@ -5,56 +5,57 @@ use std::time::Duration;
 
 use image_cloud_base::time::{now, unix_millis};
 
-use crate::driver::{LOOK_EVERY, observation, perform};
+use crate::driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::failure_scenario::RandomFailures;
-use crate::observer::narrate;
+use crate::observer::format_event;
 use crate::options::FailureMode;
 use crate::outages::seconds_since;
 use crate::report::text;
-use crate::setup::Prepared;
+use crate::setup::PreparedRun;
 use crate::terminal;
 
 /// Idle time after which the node states are printed.
-const STATE_LINE_AFTER: Duration = Duration::from_secs(30);
+const STATE_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
-pub async fn keep_running(prepared: &Prepared, start_unix_ms: u64) {
-    let Prepared { options, cluster, observer, own, .. } = prepared;
-    let inputs = own.as_ref().map(|own| own.lock().inputs());
+pub async fn keep_running(prepared: &PreparedRun, start_unix_ms: u64) {
+    let PreparedRun { options, cluster, observer, own, .. } = prepared;
+    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     // Inject failures into an attached cluster only on request. With `--failures random`, the demo's nodes simulate
     // failures themselves.
     let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureMode::None);
-    let sends_failures = may_fail && options.failures != FailureMode::Random;
+    let injects_failures = may_fail && options.failures != FailureMode::Random;
     let start = now();
-    let what = if sends_failures { "and now and then the demo makes one fail" } else { "and the demo makes none fail" };
-    if !terminal::print(&format!("\nThe nodes run on, {what}. Ctrl-C ends them.\n")) {
+    let failure_note =
+        if injects_failures { "and now and then the demo makes one fail" } else { "and the demo makes none fail" };
+    if !terminal::print(&format!("\nThe nodes run on, {failure_note}. Ctrl-C ends them.\n")) {
         return;
     }
-    let mut random = RandomFailures::new(options.seed, Duration::ZERO);
-    let mut next_state_line = STATE_LINE_AFTER;
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut random_failures = RandomFailures::new(options.seed, Duration::ZERO);
+    let mut next_state_line = STATE_LINE_INTERVAL;
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_output_open = true;
     while is_output_open {
         ticks.tick().await;
-        for event in observer.look().await {
-            if let Some(text) = narrate(&event, start_unix_ms) {
+        for event in observer.poll().await {
+            if let Some(text) = format_event(&event, start_unix_ms) {
                 is_output_open &= terminal::print(&format!("{}\n", text.trim_end()));
                 next_state_line = now().since(start);
             }
         }
-        let (at, snapshot) = (now().since(start), observer.snapshot());
-        let moment = text::moment(seconds_since(start_unix_ms, unix_millis()));
-        if sends_failures {
-            for command in random.step(&observation(at, 0, &snapshot)) {
-                let (Ok(line) | Err(line)) = perform(cluster, inputs.as_ref(), &command).await;
-                is_output_open &= terminal::print(&format!("{moment}  {line}\n"));
+        let (elapsed, snapshot) = (now().since(start), observer.snapshot());
+        let timestamp = text::format_offset(seconds_since(start_unix_ms, unix_millis()));
+        if injects_failures {
+            for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
+                let (Ok(line) | Err(line)) = execute_command(cluster, inputs.as_ref(), &command).await;
+                is_output_open &= terminal::print(&format!("{timestamp}  {line}\n"));
             }
         }
-        if at >= next_state_line {
-            is_output_open &= terminal::print(&format!("{moment}  nodes {}\n", snapshot.line()));
-            next_state_line = at + STATE_LINE_AFTER;
+        if elapsed >= next_state_line {
+            is_output_open &= terminal::print(&format!("{timestamp}  nodes {}\n", snapshot.line()));
+            next_state_line = elapsed + STATE_LINE_INTERVAL;
         }
     }
 }

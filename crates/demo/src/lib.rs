@@ -24,6 +24,7 @@ pub mod clients;
 pub mod cluster;
 pub mod compare;
 pub mod dashboard;
+mod deprecated;
 pub mod driver;
 pub mod failure_impact;
 pub mod failure_scenario;

@@ -8,44 +8,44 @@ use std::time::Duration;
 use actix::Actor;
 use anyhow::{Context, Result};
 use image_cloud_base::time::{now, unix_millis};
-use image_cloud_client::web::dashboard::request_stats::Answers;
+use image_cloud_client::web::dashboard::request_stats::ResponseStats;
 use image_cloud_image::{ClusterKey, Limits};
 use tokio::sync::{mpsc, watch};
 
-use crate::clients::{Client, Counters, Load, Model, SendAll};
-use crate::driver::{Driver, LOOK_EVERY, watch_nodes};
-use crate::failure_scenario::{Ending, Scenario, Settings};
-use crate::host_info::OwnUsage;
-use crate::interrupt::{Interrupt, Signals};
+use crate::clients::{Counters, LoadClient, LoadContext, LoadModel, SendAll};
+use crate::driver::{POLL_INTERVAL, ScenarioDriver, watch_nodes};
+use crate::failure_scenario::{RecoveryMode, Scenario, ScenarioSettings};
+use crate::host_info::UsageMeter;
+use crate::interrupt::{ShutdownSignal, Signals};
 use crate::options::FailureMode;
-use crate::record::{Outcome, Record};
-use crate::report::{Usage, Verification};
-use crate::request_plan::{Plan, WorkMix};
+use crate::record::{RequestOutcome, RequestRecord};
+use crate::report::{ResourceUsage, VerificationStats};
+use crate::request_plan::{LoadPlan, WorkMix};
 use crate::response_check::ImageChecker;
-use crate::setup::Prepared;
+use crate::setup::PreparedRun;
 use crate::share;
 use crate::share::reconcile::RightsProof;
-use crate::verifier::{self, Findings};
-use crate::write_probe::{Write, Writer};
+use crate::verifier::{self, VerificationResults};
+use crate::write_probe::{WriteProbe, WriteSample};
 
 /// How long to wait after the load for every node to become Active again.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The results of the load phase.
 pub struct LoadResult {
     /// One record per request, in plan order.
-    pub records: Vec<Record>,
+    pub records: Vec<RequestRecord>,
     /// Verification counts and cost.
-    pub verification: Verification,
+    pub verification: VerificationStats,
     pub start_unix_ms: u64,
     /// Probe writes to the key-value store during the load. Empty for an attached cluster.
-    pub writes: Vec<Write>,
+    pub writes: Vec<WriteSample>,
     /// CPU time and memory of the demo process.
-    pub demo_process: Usage,
+    pub demo_process: ResourceUsage,
     /// Notes for the report.
     pub notes: Vec<String>,
     /// The signal that interrupted the load, if any.
-    pub cut_short_by: Option<Interrupt>,
+    pub cut_short_by: Option<ShutdownSignal>,
     /// Whether all nodes recovered in time.
     pub all_back: bool,
     /// The rights proof, with `--op share`.
@@ -56,38 +56,38 @@ pub struct LoadResult {
 ///
 /// # Errors
 /// Fails if a thread cannot be spawned or a task panics.
-pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResult> {
-    let Prepared { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } = &*prepared;
-    let plan = Plan {
+pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<LoadResult> {
+    let PreparedRun { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } = &*prepared;
+    let plan = LoadPlan {
         seed: options.seed,
         run_id: run.id.clone(),
         clients: run.clients,
         requests_each: run.requests_each,
         mix: options.arguments.op,
         pictures: pictures.len(),
-        labelled: (0..pictures.len()).filter(|&number| pictures[number].takes_label).collect(),
+        labelled: (0..pictures.len()).filter(|&index| pictures[index].takes_label).collect(),
     };
     let total = plan.total();
-    let own_key = own.as_ref().map(|own| ClusterKey::new(own.lock().key().0));
-    let cluster_key = own_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
+    let local_key = own.as_ref().map(|local_cluster| ClusterKey::new(local_cluster.lock().key().0));
+    let cluster_key = local_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
     // Leave half the cores to the nodes, which need them more than verification does.
-    let checking_workers = (host.cores / 2).max(1);
+    let verify_workers = (host.cores / 2).max(1);
     let checker = Arc::new(ImageChecker { cluster_key, limits: Limits::default() });
-    let (queue, workers) = verifier::start(checker, checking_workers)?;
-    let (records, received) = mpsc::channel(1024);
-    let collecting = tokio::spawn(collect(received, answers.clone()));
-    let (stopper, stop) = watch::channel(false);
+    let (queue, workers) = verifier::spawn_workers(checker, verify_workers)?;
+    let (records, receiver) = mpsc::channel(1024);
+    let collector = tokio::spawn(collect_records(receiver, answers.clone()));
+    let (stop_sender, stop) = watch::channel(false);
     let counters = Arc::new(Counters::default());
 
-    observer.look().await;
-    observer.begin_load();
-    let own_usage = OwnUsage::start();
+    observer.poll().await;
+    observer.start_measuring();
+    let usage_meter = UsageMeter::start();
     let (start, start_unix_ms) = (now(), unix_millis());
-    let shared = Arc::new(Load {
+    let context = Arc::new(LoadContext {
         service: Arc::new(cluster.clone()),
         plan,
         pictures: pictures.clone(),
-        model: run.rate.map_or(Model::Closed, |rate| Model::Open { rate }),
+        model: run.rate.map_or(LoadModel::Closed, |rate| LoadModel::Open { rate }),
         verify: options.arguments.verify,
         queue,
         counters: counters.clone(),
@@ -96,15 +96,16 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
         start,
         share: share.clone(),
     });
-    let clients: Vec<_> = (0..run.clients).map(|number| Client::new(number, shared.clone()).start()).collect();
-    drop(shared);
+    let clients: Vec<_> = (0..run.clients).map(|index| LoadClient::new(index, context.clone()).start()).collect();
+    drop(context);
 
     // Never write keys to an attached cluster.
-    let writer = own.as_ref().map(|_| Writer::start(cluster.clone(), start));
-    let inputs = own.as_ref().map(|own| own.lock().inputs());
-    let ending = if inputs.is_some() { Ending::OnCommand } else { Ending::Estimated };
-    let scenario = (options.failures == FailureMode::Scenario).then(|| Scenario::new(Settings { total, ending }));
-    let mut driver = Driver {
+    let writer = own.as_ref().map(|_| WriteProbe::start(cluster.clone(), start));
+    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    let ending = if inputs.is_some() { RecoveryMode::OnCommand } else { RecoveryMode::Estimated };
+    let scenario =
+        (options.failures == FailureMode::Scenario).then(|| Scenario::new(ScenarioSettings { total, ending }));
+    let mut driver = ScenarioDriver {
         cluster: cluster.clone(),
         inputs,
         observer: observer.clone(),
@@ -115,27 +116,27 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
         troubles: Vec::new(),
         commanded: 0,
     };
-    let watching = tokio::spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
-    let mut sending = Box::pin(futures::future::join_all(clients.iter().map(|client| client.send(SendAll))));
-    let sent = signals.run_until_interrupted(async {
+    let watcher = tokio::spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
+    let mut clients_done = Box::pin(futures::future::join_all(clients.iter().map(|client| client.send(SendAll))));
+    let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
-            _ = &mut sending => {}
+            _ = &mut clients_done => {}
             () = driver.drive() => {}
         }
     });
-    if sent.await.is_err() {
-        progress.say("interrupted: waiting a second for what is under way (again: stop at once)");
+    if load_phase.await.is_err() {
+        progress.println("interrupted: waiting a second for what is under way (again: stop at once)");
         // Cannot fail: the clients still hold the receiver.
-        let _ = stopper.send(true);
-        sending.await;
+        let _ = stop_sender.send(true);
+        clients_done.await;
     }
     drop(clients);
-    let records = collecting.await.context("the records are lost")?;
-    let demo_process = own_usage.usage();
-    let writes = writer.map(Writer::finish).unwrap_or_default();
+    let records = collector.await.context("the records are lost")?;
+    let demo_process = usage_meter.usage();
+    let writes = writer.map(WriteProbe::finish).unwrap_or_default();
 
     // After an interrupt, `run_until_interrupted` skips this work entirely.
-    let afterwards = signals.run_until_interrupted(async {
+    let recovery_phase = signals.run_until_interrupted(async {
         let all_back = wait_for_recovery(&mut driver, options.failures, total).await;
         let rights = match share {
             Some(share) => Some(share.prove().await),
@@ -143,63 +144,63 @@ pub async fn load(prepared: &mut Prepared, signals: &Signals) -> Result<LoadResu
         };
         (all_back, rights)
     });
-    let afterwards = afterwards.await;
-    watching.abort();
+    let recovery_phase = recovery_phase.await;
+    watcher.abort();
     let findings = tokio::task::spawn_blocking(|| workers.finish()).await.context("the checks are lost")?;
 
-    let cut_short_by = afterwards.as_ref().err().copied();
-    let (all_back, rights) = afterwards.unwrap_or_default();
+    let cut_short_by = recovery_phase.as_ref().err().copied();
+    let (all_back, rights) = recovery_phase.unwrap_or_default();
     let mut notes = report_notes(&driver, prepared, total, cut_short_by.is_some());
     if !all_back && cut_short_by.is_none() {
-        notes.push(format!("not every node was Active again within {} s after the load", PATIENCE.as_secs()));
+        notes.push(format!("not every node was Active again within {} s after the load", RECOVERY_TIMEOUT.as_secs()));
     }
     let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
-    let verification = Verification {
+    let verification = VerificationStats {
         checked: findings.checked,
         wrong: findings.wrong.len() as u64,
         work_s: findings.work.as_secs_f64(),
         clients_waited_s: clients_waited.as_secs_f64(),
-        workers: checking_workers,
+        workers: verify_workers,
     };
     let records = apply_findings(records, findings);
     Ok(LoadResult { records, verification, start_unix_ms, writes, demo_process, notes, cut_short_by, all_back, rights })
 }
 
-async fn collect(mut received: mpsc::Receiver<Record>, answers: Answers) -> Vec<Record> {
+async fn collect_records(mut receiver: mpsc::Receiver<RequestRecord>, live_stats: ResponseStats) -> Vec<RequestRecord> {
     let mut records = Vec::new();
-    while let Some(record) = received.recv().await {
-        answers.note(record.answered_by().map(|node| (node, record.latency())));
+    while let Some(record) = receiver.recv().await {
+        live_stats.record(record.successful_node().map(|node| (node, record.latency())));
         records.push(record);
     }
     records
 }
 
 /// Sorts the records into plan order and marks the responses that failed verification.
-fn apply_findings(mut records: Vec<Record>, findings: Findings) -> Vec<Record> {
+fn apply_findings(mut records: Vec<RequestRecord>, findings: VerificationResults) -> Vec<RequestRecord> {
     records.sort_by_key(|record| record.index);
     for (index, why) in findings.wrong {
         if let Ok(position) = records.binary_search_by_key(&index, |record| record.index)
-            && let Outcome::Answered { node, .. } = records[position].outcome
+            && let RequestOutcome::Answered { node, .. } = records[position].outcome
         {
-            records[position].outcome = Outcome::Wrong { node, why };
+            records[position].outcome = RequestOutcome::Wrong { node, why };
         }
     }
     records
 }
 
 /// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` on timeout.
-async fn wait_for_recovery(driver: &mut Driver, failures: FailureMode, total: u64) -> bool {
+async fn wait_for_recovery(driver: &mut ScenarioDriver, failures: FailureMode, total: u64) -> bool {
     if failures == FailureMode::None {
-        driver.observer.look().await;
+        driver.observer.poll().await;
         return true;
     }
-    let deadline = now() + PATIENCE;
+    let deadline = now() + RECOVERY_TIMEOUT;
     loop {
         let snapshot = driver.observer.snapshot();
         driver.step(total, &snapshot).await;
         if !driver.is_failing() && snapshot.is_settled(snapshot.nodes.len()) {
             // Wait for one more poll to pick up the last events.
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             return true;
         }
         if now() >= deadline {
@@ -209,21 +210,21 @@ async fn wait_for_recovery(driver: &mut Driver, failures: FailureMode, total: u6
     }
 }
 
-fn report_notes(driver: &Driver, prepared: &mut Prepared, total: u64, is_cut_short: bool) -> Vec<String> {
-    let Prepared { options, run, host, notes, own, .. } = prepared;
+fn report_notes(driver: &ScenarioDriver, prepared: &mut PreparedRun, total: u64, is_interrupted: bool) -> Vec<String> {
+    let PreparedRun { options, run, host, notes, own, .. } = prepared;
     let mut notes = std::mem::take(notes);
     match own {
-        Some(own) => {
+        Some(local_cluster) => {
             notes.push(format!(
                 "the demo, its checks and its nodes share {} cores: each takes time from the others",
                 host.cores
             ));
-            notes.extend(own.lock().check().err().map(|error| error.to_string()));
+            notes.extend(local_cluster.lock().check().err().map(|error| error.to_string()));
         }
         None => notes.push("times of events are by the clocks of the attached nodes".to_owned()),
     }
     let expected = if run.nodes > 1 { 2 } else { 1 };
-    if driver.scenario.is_some() && driver.commanded < expected && !is_cut_short {
+    if driver.scenario.is_some() && driver.commanded < expected && !is_interrupted {
         notes.push(format!(
             "{} of the scenario's {expected} failures took place: the {total} requests were done before every node was \
              Active again and a coordinator known; more requests leave room for it",
@@ -234,7 +235,7 @@ fn report_notes(driver: &Driver, prepared: &mut Prepared, total: u64, is_cut_sho
         if run.rate.is_none() {
             notes.push(format!(
                 "every client is a user who keeps {} requests under way, as if asking from several devices at once",
-                share::LANES
+                share::REQUESTS_IN_FLIGHT_PER_CLIENT
             ));
         }
         notes.push("asked_again: a node sent a reader on to the coordinator, or did not answer".to_owned());

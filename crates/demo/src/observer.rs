@@ -6,43 +6,43 @@ use std::time::Duration;
 use image_cloud_base::id::{Load, NodeId};
 use image_cloud_base::protocol::event::{Event, EventKind};
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
-use image_cloud_base::time::{Moment, now, unix_millis};
-use image_cloud_client::observe::{self, Look};
+use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_client::observe::{self, PollResult};
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 use parking_lot::Mutex;
 
 use crate::cluster::ClusterError;
-use crate::outages::{self, Silence};
-use crate::report::{NodeRow, Usage, text};
+use crate::outages::{self, UnresponsivePeriod};
+use crate::report::{NodeRow, ResourceUsage, text};
 
 /// Maximum number of events retained for the report. Later events are still printed.
-const EVENT_LIMIT: usize = 100_000;
+const MAX_EVENTS: usize = 100_000;
 /// Minimum time without a response for a node to count as down. A healthy node on a busy machine may pause for less.
-const SILENCE_MS: u64 = 2000;
+const MIN_UNRESPONSIVE_MS: u64 = 2000;
 
 /// Time allowed for the nodes to start and elect a coordinator.
-const PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The cluster's state at the last poll.
 #[derive(Clone, Debug, Default)]
-pub struct Snapshot {
+pub struct ClusterSnapshot {
     /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
     pub nodes: BTreeMap<NodeId, Option<NodeState>>,
     /// The confirmed coordinator with the highest term reported by any node.
     pub coordinator: Option<Leadership>,
 }
 
-impl Snapshot {
+impl ClusterSnapshot {
     /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
     pub fn is_settled(&self, expected: usize) -> bool {
         let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
-        let led = self.coordinator.is_some_and(|leadership| self.nodes.contains_key(&leadership.node));
-        active >= expected && active == self.nodes.len() && led
+        let has_coordinator = self.coordinator.is_some_and(|leadership| self.nodes.contains_key(&leadership.node));
+        active >= expected && active == self.nodes.len() && has_coordinator
     }
 
     /// Formats the nodes for the progress bar, omitting the `Active` state: `1  2*  3 unreachable`.
-    pub fn marks(&self) -> String {
+    pub fn compact_line(&self) -> String {
         self.line().replace(&format!(" {}", NodeState::Active), "")
     }
 
@@ -69,14 +69,14 @@ struct CounterSums {
 
 impl CounterSums {
     /// Adds the delta between two statuses. If the node restarted in between, adds the new process's full counts.
-    fn add(&mut self, before: Option<&NodeStatus>, status: &NodeStatus) {
-        let before = before.filter(|before| before.uptime_ms <= status.uptime_ms);
-        let more = |count: fn(&NodeStatus) -> u64| count(status).saturating_sub(before.map_or(0, count));
-        self.cpu_ms += more(|status| status.cpu_ms);
-        self.jobs_done += more(|status| status.jobs_done);
-        self.jobs_refused += more(|status| status.jobs_refused);
-        self.repeats_answered += more(|status| status.repeats_answered);
-        self.placements += more(|status| status.placements);
+    fn add(&mut self, previous: Option<&NodeStatus>, status: &NodeStatus) {
+        let previous = previous.filter(|previous| previous.uptime_ms <= status.uptime_ms);
+        let delta = |count: fn(&NodeStatus) -> u64| count(status).saturating_sub(previous.map_or(0, count));
+        self.cpu_ms += delta(|status| status.cpu_ms);
+        self.jobs_done += delta(|status| status.jobs_done);
+        self.jobs_refused += delta(|status| status.jobs_refused);
+        self.repeats_answered += delta(|status| status.repeats_answered);
+        self.placements += delta(|status| status.placements);
     }
 }
 
@@ -85,11 +85,11 @@ impl CounterSums {
 struct ObservedNode {
     address: String,
     state: Option<NodeState>,
-    last: Option<(NodeStatus, Moment)>,
+    last: Option<(NodeStatus, MonotonicTime)>,
     /// Wall-clock time of the last response.
-    answered_unix_ms: u64,
+    last_response_unix_ms: u64,
     /// Wall-clock time of the first missed poll since the last response. `None` if the node responded to the last poll.
-    missed_unix_ms: Option<u64>,
+    first_miss_unix_ms: Option<u64>,
     sums: CounterSums,
     load_sum: f64,
     samples: u64,
@@ -105,10 +105,10 @@ struct Observations {
     /// Synthetic events for killed nodes, returned by the next poll.
     killed: Vec<Event>,
     /// Completed periods of unresponsiveness.
-    silences: Vec<Silence>,
+    unresponsive_periods: Vec<UnresponsivePeriod>,
     /// Wall-clock time of the last poll.
-    looked_unix_ms: u64,
-    load_began: Option<Moment>,
+    last_poll_unix_ms: u64,
+    load_started_at: Option<MonotonicTime>,
 }
 
 /// Observes the nodes of one cluster for the demo.
@@ -134,86 +134,89 @@ impl Observer {
     }
 
     /// Polls all nodes once and returns the new events, oldest first.
-    pub async fn look(&self) -> Vec<Event> {
-        let Look { reports, overview, mut events } = self.poller.lock().await.look().await;
-        let (at, wall) = (now(), unix_millis());
+    pub async fn poll(&self) -> Vec<Event> {
+        let PollResult { reports, overview, mut events } = self.poller.lock().await.poll().await;
+        let (polled_at, now_unix_ms) = (now(), unix_millis());
         let mut observations = self.observations();
         events.splice(..0, observations.killed.drain(..));
-        for seen in observations.nodes.values_mut() {
-            seen.state = None;
+        for observed in observations.nodes.values_mut() {
+            observed.state = None;
         }
         for report in reports {
             if let Ok(status) = report.result {
                 let node = status.node;
-                let seen = observations.nodes.entry(node).or_default();
-                let ended = seen.silence(node, wall);
-                seen.record(report.address, status, at);
-                (seen.answered_unix_ms, seen.missed_unix_ms) = (wall, None);
-                observations.silences.extend(ended.map(|silence| Silence { until_unix_ms: Some(wall), ..silence }));
+                let observed = observations.nodes.entry(node).or_default();
+                let ended_period = observed.unresponsive_period(node, now_unix_ms);
+                observed.record(report.address, status, polled_at);
+                (observed.last_response_unix_ms, observed.first_miss_unix_ms) = (now_unix_ms, None);
+                observations.unresponsive_periods.extend(
+                    ended_period.map(|period| UnresponsivePeriod { until_unix_ms: Some(now_unix_ms), ..period }),
+                );
             }
         }
-        for seen in observations.nodes.values_mut().filter(|seen| seen.state.is_none()) {
-            seen.missed_unix_ms.get_or_insert(wall);
+        for observed in observations.nodes.values_mut().filter(|observed| observed.state.is_none()) {
+            observed.first_miss_unix_ms.get_or_insert(now_unix_ms);
         }
-        observations.looked_unix_ms = wall;
+        observations.last_poll_unix_ms = now_unix_ms;
         observations.coordinator = overview.coordinator;
-        let room = EVENT_LIMIT.saturating_sub(observations.events.len());
-        observations.events.extend(events.iter().take(room).cloned());
+        let capacity = MAX_EVENTS.saturating_sub(observations.events.len());
+        observations.events.extend(events.iter().take(capacity).cloned());
         events
     }
 
-    /// Records a failure event on behalf of a killed node. `why` is the reason to display.
-    pub fn note_killed(&self, node: NodeId, why: &str) {
+    /// Records a failure event on behalf of a killed node. `reason` is the reason to display.
+    pub fn record_kill(&self, node: NodeId, reason: &str) {
         let mut observations = self.observations();
-        let Some(status) = observations.nodes.get(&node).and_then(|seen| seen.last.as_ref()).map(|(status, _)| status)
+        let Some(status) =
+            observations.nodes.get(&node).and_then(|observed| observed.last.as_ref()).map(|(status, _)| status)
         else {
             return;
         };
-        let what = EventKind::StateChanged { from: status.state, to: NodeState::Failed, why: why.to_owned() };
+        let kind = EventKind::StateChanged { from: status.state, to: NodeState::Failed, why: reason.to_owned() };
         // Sequence number 0 sorts this event before those of the node's next process.
         let event =
-            Event { seq: 0, at_unix_ms: unix_millis(), node, term: status.term, state: NodeState::Failed, what };
+            Event { seq: 0, at_unix_ms: unix_millis(), node, term: status.term, state: NodeState::Failed, what: kind };
         observations.killed.push(event);
     }
 
     /// Polls until the cluster has settled with at least `expected` nodes. Passes each poll's new events to
-    /// `each_look`, which can abort the wait by returning an error.
+    /// `on_poll`, which can abort the wait by returning an error.
     ///
     /// # Errors
-    /// Returns [`ClusterError::NotReady`] after 30 seconds, or the error from `each_look`.
-    pub async fn until_settled(
+    /// Returns [`ClusterError::NotReady`] after 30 seconds, or the error from `on_poll`.
+    pub async fn wait_until_settled(
         &self,
         expected: usize,
-        mut each_look: impl FnMut(&[Event]) -> Result<(), ClusterError>,
-    ) -> Result<Snapshot, ClusterError> {
-        let deadline = now() + PATIENCE;
+        mut on_poll: impl FnMut(&[Event]) -> Result<(), ClusterError>,
+    ) -> Result<ClusterSnapshot, ClusterError> {
+        let deadline = now() + STARTUP_TIMEOUT;
         loop {
-            each_look(&self.look().await)?;
+            on_poll(&self.poll().await)?;
             let snapshot = self.snapshot();
             if snapshot.is_settled(expected) {
                 return Ok(snapshot);
             }
             if now() >= deadline {
-                let seen = if snapshot.nodes.is_empty() { "no node answers".to_owned() } else { snapshot.line() };
-                return Err(ClusterError::NotReady(format!("after {} s: {seen}", PATIENCE.as_secs())));
+                let status = if snapshot.nodes.is_empty() { "no node answers".to_owned() } else { snapshot.line() };
+                return Err(ClusterError::NotReady(format!("after {} s: {status}", STARTUP_TIMEOUT.as_secs())));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> ClusterSnapshot {
         let observations = self.observations();
-        let nodes = observations.nodes.iter().map(|(node, seen)| (*node, seen.state)).collect();
-        Snapshot { nodes, coordinator: observations.coordinator }
+        let nodes = observations.nodes.iter().map(|(node, observed)| (*node, observed.state)).collect();
+        ClusterSnapshot { nodes, coordinator: observations.coordinator }
     }
 
     /// Resets the load, CPU and memory measurements at the start of the load.
-    pub fn begin_load(&self) {
+    pub fn start_measuring(&self) {
         let mut observations = self.observations();
-        observations.load_began = Some(now());
-        for seen in observations.nodes.values_mut() {
-            (seen.sums, seen.load_sum, seen.samples) = (CounterSums::default(), 0.0, 0);
-            (seen.load_max, seen.memory_max) = (Load::default(), 0);
+        observations.load_started_at = Some(now());
+        for observed in observations.nodes.values_mut() {
+            (observed.sums, observed.load_sum, observed.samples) = (CounterSums::default(), 0.0, 0);
+            (observed.load_max, observed.memory_max) = (Load::default(), 0);
         }
     }
 
@@ -223,36 +226,39 @@ impl Observer {
     }
 
     /// Returns the periods in which a node was unresponsive for longer than a busy machine would explain.
-    pub fn silences(&self) -> Vec<Silence> {
+    pub fn silences(&self) -> Vec<UnresponsivePeriod> {
         let observations = self.observations();
-        let open =
-            observations.nodes.iter().filter_map(|(node, seen)| seen.silence(*node, observations.looked_unix_ms));
-        observations.silences.iter().copied().chain(open).collect()
+        let ongoing = observations
+            .nodes
+            .iter()
+            .filter_map(|(node, observed)| observed.unresponsive_period(*node, observations.last_poll_unix_ms));
+        observations.unresponsive_periods.iter().copied().chain(ongoing).collect()
     }
 
     /// Returns one report row per node, with the response counts left at zero.
     pub fn rows(&self) -> Vec<NodeRow> {
         let observations = self.observations();
-        let row = |(node, seen): (&NodeId, &ObservedNode)| {
-            let CounterSums { cpu_ms, jobs_done, jobs_refused, repeats_answered, placements } = seen.sums;
-            let began = observations.load_began.unwrap_or_default();
-            let elapsed = seen.last.as_ref().map_or(0.0, |(_, at)| at.since(began).as_secs_f64());
+        let row = |(node, observed): (&NodeId, &ObservedNode)| {
+            let CounterSums { cpu_ms, jobs_done, jobs_refused, repeats_answered, placements } = observed.sums;
+            let started_at = observations.load_started_at.unwrap_or_default();
+            let elapsed =
+                observed.last.as_ref().map_or(0.0, |(_, polled_at)| polled_at.since(started_at).as_secs_f64());
             NodeRow {
                 node: *node,
-                address: seen.address.clone(),
-                state: seen.state,
+                address: observed.address.clone(),
+                state: observed.state,
                 is_coordinator: observations.coordinator.is_some_and(|leadership| leadership.node == *node),
                 answers: 0,
                 jobs_done,
                 jobs_refused,
                 repeats_answered,
                 placements,
-                load_mean: if seen.samples == 0 { 0.0 } else { seen.load_sum / seen.samples as f64 },
-                load_max: seen.load_max,
-                usage: Usage {
+                load_mean: if observed.samples == 0 { 0.0 } else { observed.load_sum / observed.samples as f64 },
+                load_max: observed.load_max,
+                usage: ResourceUsage {
                     cpu_ms,
                     cpu_cores: if elapsed > 0.0 { cpu_ms as f64 / 1000.0 / elapsed } else { 0.0 },
-                    memory_max_bytes: seen.memory_max,
+                    memory_max_bytes: observed.memory_max,
                 },
             }
         };
@@ -262,38 +268,40 @@ impl Observer {
 
 impl ObservedNode {
     /// Returns the node's ongoing unresponsive period as of `at_unix_ms`, if it is long enough to count.
-    fn silence(&self, node: NodeId, at_unix_ms: u64) -> Option<Silence> {
-        let is_long = self.missed_unix_ms.is_some_and(|missed| at_unix_ms.saturating_sub(missed) >= SILENCE_MS);
-        is_long.then_some(Silence { node, from_unix_ms: self.answered_unix_ms, until_unix_ms: None })
+    fn unresponsive_period(&self, node: NodeId, at_unix_ms: u64) -> Option<UnresponsivePeriod> {
+        let is_long = self
+            .first_miss_unix_ms
+            .is_some_and(|first_miss| at_unix_ms.saturating_sub(first_miss) >= MIN_UNRESPONSIVE_MS);
+        is_long.then_some(UnresponsivePeriod { node, from_unix_ms: self.last_response_unix_ms, until_unix_ms: None })
     }
 
-    fn record(&mut self, address: String, status: NodeStatus, at: Moment) {
+    fn record(&mut self, address: String, status: NodeStatus, polled_at: MonotonicTime) {
         self.address = address.trim_start_matches("http://").to_owned();
         self.state = Some(status.state);
         self.load_sum += f64::from(status.load);
         self.samples += 1;
         self.load_max = self.load_max.max(status.load);
         self.memory_max = self.memory_max.max(status.memory_bytes);
-        self.sums.add(self.last.as_ref().map(|(before, _)| before), &status);
-        self.last = Some((status, at));
+        self.sums.add(self.last.as_ref().map(|(previous, _)| previous), &status);
+        self.last = Some((status, polled_at));
     }
 }
 
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
-pub fn narrate(event: &Event, start_unix_ms: u64) -> Option<String> {
-    let at = text::moment(outages::seconds_since(start_unix_ms, event.at_unix_ms));
+pub fn format_event(event: &Event, start_unix_ms: u64) -> Option<String> {
+    let timestamp = text::format_offset(outages::seconds_since(start_unix_ms, event.at_unix_ms));
     let node = event.node;
     match &event.what {
         EventKind::Elected(_) => {
-            let elections = outages::elections(std::slice::from_ref(event), start_unix_ms);
+            let elections = outages::extract_elections(std::slice::from_ref(event), start_unix_ms);
             elections.first().map(text::election)
         }
         EventKind::Suspected { .. }
         | EventKind::CoordinatorKnown { .. }
         | EventKind::HandedOver { .. }
         | EventKind::Recovered { .. } => None,
-        what => Some(format!("{at}  node {node}: {what}")),
+        kind => Some(format!("{timestamp}  node {node}: {kind}")),
     }
 }
 
@@ -305,26 +313,26 @@ mod tests {
     use crate::fixture;
 
     #[test]
-    fn a_cluster_is_settled_when_all_expected_nodes_are_active_under_a_coordinator_among_them() {
+    fn settled_requires_active_nodes_and_coordinator() {
         let active = Some(NodeState::Active);
         let leadership = Leadership { term: Term(1), node: NodeId(2) };
         let mut snapshot =
-            Snapshot { nodes: [(NodeId(1), active), (NodeId(2), active)].into(), coordinator: Some(leadership) };
+            ClusterSnapshot { nodes: [(NodeId(1), active), (NodeId(2), active)].into(), coordinator: Some(leadership) };
         assert!(snapshot.is_settled(2) && !snapshot.is_settled(3));
         assert_eq!(snapshot.line(), "1 Active  2* Active");
         snapshot.nodes.insert(NodeId(3), None);
         assert!(!snapshot.is_settled(2));
         assert_eq!(snapshot.line(), "1 Active  2* Active  3 silent");
-        assert_eq!(snapshot.marks(), "1  2*  3 silent");
+        assert_eq!(snapshot.compact_line(), "1  2*  3 silent");
         snapshot.nodes.remove(&NodeId(3));
         snapshot.coordinator = None;
         assert!(!snapshot.is_settled(2));
     }
 
     #[test]
-    fn narration_covers_elections_and_state_changes_but_not_minor_events() {
+    fn format_event_skips_minor_events() {
         let lines: Vec<String> =
-            fixture::events().iter().filter_map(|event| narrate(event, fixture::START_UNIX_MS)).collect();
+            fixture::events().iter().filter_map(|event| format_event(event, fixture::START_UNIX_MS)).collect();
         assert_eq!(lines.len(), 5);
         assert!(lines[0].contains("node 1") && lines[0].contains("[COORDINATOR]"), "{}", lines[0]);
         assert_eq!(lines[1], "t=+2.00 s  node 1: Active → Failed: commanded");

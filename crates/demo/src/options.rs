@@ -1,17 +1,17 @@
-//! The demo's command line: [`Arguments`] holds the parsed flags and [`Options`] the validated settings.
+//! The demo's command line: [`Arguments`] holds the parsed flags and [`RunOptions`] the validated settings.
 
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, ValueEnum};
 use image_cloud_base::config::secrets::{self, AdminToken, SecretsError};
-use image_cloud_base::protocol::membership::MEMBERS_LIMIT;
-use image_cloud_base::units::parse::whole;
+use image_cloud_base::protocol::membership::MAX_MEMBERS;
+use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::ClientCredentials;
 use thiserror::Error;
 
 use crate::request_plan::WorkMix;
 use crate::threshold::Threshold;
-use crate::verifier::Verify;
+use crate::verifier::VerifyMode;
 use crate::{compare, lesson, tour};
 
 const EXAMPLES: &str = "\
@@ -43,13 +43,13 @@ pub struct Arguments {
     #[command(subcommand)]
     pub command: Option<Command>,
     /// Number of concurrent clients
-    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = whole::<u32>(1..=10_000))]
+    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = integer_parser::<u32>(1..=10_000))]
     pub clients: u32,
     /// Number of requests per client
-    #[arg(long, short = 'n', default_value_t = 200, value_name = "N", value_parser = whole::<u32>(1..=1_000_000))]
+    #[arg(long, short = 'n', default_value_t = 200, value_name = "N", value_parser = integer_parser::<u32>(1..=1_000_000))]
     pub requests: u32,
     /// Number of nodes to start
-    #[arg(long, default_value_t = 3, value_name = "N", value_parser = whole(1..=MEMBERS_LIMIT as u16), conflicts_with = "attach")]
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = integer_parser(1..=MAX_MEMBERS as u16), conflicts_with = "attach")]
     pub nodes: u16,
     /// Operation to request
     #[arg(long, value_enum, default_value_t = WorkMix::Seal)]
@@ -68,7 +68,7 @@ pub struct Arguments {
     pub seed: Option<u64>,
     /// Responses to verify: all, none, or a sample of about N
     #[arg(long, default_value = "all", value_name = "all|none|N")]
-    pub verify: Verify,
+    pub verify: VerifyMode,
     /// Pass/fail threshold, e.g. 'p95<250ms' or 'success_rate>=1'; can be repeated; exits with code 99 if missed
     #[arg(long, value_name = "EXPR")]
     pub threshold: Vec<Threshold>,
@@ -105,7 +105,7 @@ pub struct Arguments {
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
     /// Follow one photo through encryption, step by step, with illustrations
-    Tour(tour::Arguments),
+    Tour(tour::TourArgs),
     /// Run five guided experiments with node failures and network partitions
     Lesson(lesson::Arguments),
     /// Compare two runs and show whether the differences exceed noise
@@ -132,7 +132,7 @@ pub enum UsageError {
     /// The run's records would not fit in memory.
     #[error(
         "--clients {clients} × --requests {requests} = {total} requests; at most {} fit in one run",
-        Options::TOTAL_LIMIT
+        RunOptions::MAX_TOTAL_REQUESTS
     )]
     TooMany { clients: u32, requests: u32, total: u64 },
     #[error("--op share needs somebody to share with: use --clients 2 or more")]
@@ -152,7 +152,7 @@ pub enum UsageError {
 
 /// The cluster to run against.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum ClusterTarget {
     Own {
         /// Number of local nodes to start.
         nodes: u16,
@@ -173,10 +173,10 @@ impl Arguments {
 
 /// Validated arguments with defaults applied.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct RunOptions {
     /// The raw arguments.
     pub arguments: Arguments,
-    pub target: Target,
+    pub target: ClusterTarget,
     pub failures: FailureMode,
     pub seed: u64,
     /// The attached cluster's key, if verification needs it.
@@ -185,9 +185,9 @@ pub struct Options {
     pub credentials: ClientCredentials,
 }
 
-impl Options {
+impl RunOptions {
     /// Maximum requests per run, bounded by the memory needed to hold their records until the report.
-    pub const TOTAL_LIMIT: u64 = 5_000_000;
+    pub const MAX_TOTAL_REQUESTS: u64 = 5_000_000;
     /// Default cluster key path for a cluster on this machine.
     pub const DEFAULT_KEY: &str = "data/cluster/cluster.key";
     /// Default admin token path for a cluster on this machine.
@@ -197,28 +197,30 @@ impl Options {
     ///
     /// # Errors
     /// Fails on invalid or conflicting arguments.
-    pub fn resolve(arguments: Arguments, fresh_seed: u64) -> Result<Options, UsageError> {
+    pub fn resolve(arguments: Arguments, fresh_seed: u64) -> Result<RunOptions, UsageError> {
         if let Some(rate) = arguments.rate
             && !(0.1..=100_000.0).contains(&rate)
         {
             return Err(UsageError::Rate(rate.to_string()));
         }
         let total = arguments.total();
-        if total > Self::TOTAL_LIMIT {
+        if total > Self::MAX_TOTAL_REQUESTS {
             return Err(UsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
         }
         if arguments.op == WorkMix::Share && arguments.clients < 2 {
             return Err(UsageError::Alone);
         }
         let target = if arguments.attach.is_empty() {
-            Target::Own { nodes: arguments.nodes }
+            ClusterTarget::Own { nodes: arguments.nodes }
         } else {
-            Target::Attached { addresses: arguments.attach.iter().map(|text| address(text)).collect::<Result<_, _>>()? }
+            ClusterTarget::Attached {
+                addresses: arguments.attach.iter().map(|text| parse_address(text)).collect::<Result<_, _>>()?,
+            }
         };
-        let is_attached = matches!(target, Target::Attached { .. });
+        let is_attached = matches!(target, ClusterTarget::Attached { .. });
         let default_failures = if is_attached { FailureMode::None } else { FailureMode::Scenario };
-        let opens_seals = arguments.op != WorkMix::Label && arguments.verify != Verify::None;
-        let cluster_key = if is_attached && opens_seals {
+        let needs_cluster_key = arguments.op != WorkMix::Label && arguments.verify != VerifyMode::None;
+        let cluster_key = if is_attached && needs_cluster_key {
             let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(Self::DEFAULT_KEY));
             let key = secrets::read_cluster_key(path).map_err(|error| UsageError::NoKey {
                 verify: arguments.verify.to_string(),
@@ -229,12 +231,12 @@ impl Options {
         } else {
             None
         };
-        Ok(Options {
+        Ok(RunOptions {
             target,
             failures: arguments.failures.unwrap_or(default_failures),
             seed: arguments.seed.unwrap_or(fresh_seed),
             cluster_key,
-            credentials: if is_attached { credentials(&arguments)? } else { ClientCredentials::default() },
+            credentials: if is_attached { load_credentials(&arguments)? } else { ClientCredentials::default() },
             arguments,
         })
     }
@@ -242,32 +244,32 @@ impl Options {
 
 /// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
 /// token is optional.
-fn credentials(arguments: &Arguments) -> Result<ClientCredentials, UsageError> {
-    let wrong = |flag| move |error: SecretsError| UsageError::Secret { flag, why: error.to_string() };
-    let authorities = arguments.ca.as_deref().map(secrets::read_certificates).transpose().map_err(wrong("--ca"))?;
-    let default = Path::new(Options::DEFAULT_TOKEN);
+fn load_credentials(arguments: &Arguments) -> Result<ClientCredentials, UsageError> {
+    let flag_error = |flag| move |error: SecretsError| UsageError::Secret { flag, why: error.to_string() };
+    let ca_certs = arguments.ca.as_deref().map(secrets::read_certificates).transpose().map_err(flag_error("--ca"))?;
+    let default = Path::new(RunOptions::DEFAULT_TOKEN);
     let token = arguments.admin_token_file.as_deref().or(Some(default).filter(|path| path.exists()));
-    let token = token.map(AdminToken::read).transpose().map_err(wrong("--admin-token-file"))?;
-    Ok(ClientCredentials { authorities: authorities.unwrap_or_default(), token, cluster: None })
+    let token = token.map(AdminToken::read).transpose().map_err(flag_error("--admin-token-file"))?;
+    Ok(ClientCredentials { authorities: ca_certs.unwrap_or_default(), token, cluster: None })
 }
 
-fn address(text: &str) -> Result<String, UsageError> {
-    let wrong = || UsageError::Address(text.to_owned());
+fn parse_address(text: &str) -> Result<String, UsageError> {
+    let invalid = || UsageError::Address(text.to_owned());
     let trimmed = text.trim().trim_end_matches('/');
     let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
-    let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(wrong)?;
-    let (host, port) = authority.rsplit_once(':').ok_or_else(wrong)?;
+    let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
+    let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
     let is_address = !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port > 0);
-    if is_address { Ok(with_scheme) } else { Err(wrong()) }
+    if is_address { Ok(with_scheme) } else { Err(invalid()) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn resolve(line: &[&str]) -> Result<Options, UsageError> {
+    fn resolve(line: &[&str]) -> Result<RunOptions, UsageError> {
         let arguments = Arguments::try_parse_from(std::iter::once(&"demo").chain(line)).unwrap();
-        Options::resolve(arguments, 99)
+        RunOptions::resolve(arguments, 99)
     }
 
     #[test]
@@ -280,28 +282,28 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_three_nodes_and_50_clients_with_200_requests_each() {
+    fn defaults_are_3_nodes_50_clients_200_requests() {
         let options = resolve(&[]).unwrap();
         assert_eq!((options.arguments.clients, options.arguments.requests), (50, 200));
-        assert_eq!(options.target, Target::Own { nodes: 3 });
+        assert_eq!(options.target, ClusterTarget::Own { nodes: 3 });
         assert_eq!(
             (options.failures, options.arguments.verify, options.seed),
-            (FailureMode::Scenario, Verify::All, 99)
+            (FailureMode::Scenario, VerifyMode::All, 99)
         );
     }
 
     #[test]
-    fn nodes_of_an_attached_cluster_fail_only_on_request() {
+    fn attached_cluster_failures_are_opt_in() {
         let options = resolve(&["--attach", "127.0.0.1:8001,http://127.0.0.1:8002/", "--verify", "none"]).unwrap();
         let addresses = vec!["http://127.0.0.1:8001".to_owned(), "http://127.0.0.1:8002".to_owned()];
-        assert_eq!(options.target, Target::Attached { addresses });
+        assert_eq!(options.target, ClusterTarget::Attached { addresses });
         assert_eq!(options.failures, FailureMode::None);
-        let asked = resolve(&["--attach", "127.0.0.1:8001", "--verify", "none", "--failures", "scenario"]).unwrap();
-        assert_eq!(asked.failures, FailureMode::Scenario);
+        let explicit = resolve(&["--attach", "127.0.0.1:8001", "--verify", "none", "--failures", "scenario"]).unwrap();
+        assert_eq!(explicit.failures, FailureMode::Scenario);
     }
 
     #[test]
-    fn checking_seals_of_an_attached_cluster_without_its_key_names_both_flags() {
+    fn missing_cluster_key_error_names_both_flags() {
         let line = ["--attach", "127.0.0.1:8001", "--cluster-key", "no/such.key"];
         let error = resolve(&line).unwrap_err().to_string();
         assert!(
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_an_impossible_argument_names_its_flag() {
+    fn invalid_argument_error_names_flag() {
         assert!(resolve(&["--rate", "0"]).unwrap_err().to_string().contains("--rate"));
         assert!(resolve(&["--rate", "NaN"]).unwrap_err().to_string().contains("--rate"));
         assert!(resolve(&["--clients", "10000", "--requests", "1000"]).unwrap_err().to_string().contains("--clients"));
@@ -327,12 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_has_exactly_the_wanted_size_and_is_spread_over_the_run() {
-        for (wanted, total) in [(1, 10), (3, 10), (10, 10), (99, 10), (7, 10_000)] {
-            let chosen: Vec<u64> = (0..total).filter(|index| Verify::Sample(wanted).includes(*index, total)).collect();
-            assert_eq!(chosen.len() as u64, wanted.min(total), "{wanted} of {total}");
+    fn verification_sample_is_exact_and_evenly_spread() {
+        for (sample_size, total) in [(1, 10), (3, 10), (10, 10), (99, 10), (7, 10_000)] {
+            let sampled: Vec<u64> =
+                (0..total).filter(|index| VerifyMode::Sample(sample_size).includes(*index, total)).collect();
+            assert_eq!(sampled.len() as u64, sample_size.min(total), "{sample_size} of {total}");
         }
-        let chosen: Vec<u64> = (0..100).filter(|index| Verify::Sample(4).includes(*index, 100)).collect();
-        assert_eq!(chosen, [24, 49, 74, 99]);
+        let sampled: Vec<u64> = (0..100).filter(|index| VerifyMode::Sample(4).includes(*index, 100)).collect();
+        assert_eq!(sampled, [24, 49, 74, 99]);
     }
 }

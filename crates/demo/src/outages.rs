@@ -15,7 +15,7 @@ use image_cloud_base::protocol::event::{Event, EventKind};
 use image_cloud_base::protocol::status::NodeState;
 use serde::Serialize;
 
-use crate::record::Record;
+use crate::record::RequestRecord;
 
 /// A confirmed election. Times are seconds since the load started, so the first election's time is negative.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -37,7 +37,7 @@ impl Election {
 /// How a node became unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Loss {
+pub enum FailureKind {
     /// The demo or an operator killed the node or injected a simulated failure.
     Failed,
     /// The node was partitioned from all its peers.
@@ -46,13 +46,13 @@ pub enum Loss {
     Silent,
 }
 
-impl Loss {
+impl FailureKind {
     /// Returns the verb phrase for a sentence such as "node 1 failed".
     pub const fn verb(self) -> &'static str {
         match self {
-            Loss::Failed => "failed",
-            Loss::CutOff => "was cut off from the others",
-            Loss::Silent => "stopped answering",
+            FailureKind::Failed => "failed",
+            FailureKind::CutOff => "was cut off from the others",
+            FailureKind::Silent => "stopped answering",
         }
     }
 }
@@ -63,7 +63,7 @@ pub struct Failure {
     /// The node that failed.
     pub node: NodeId,
     /// The kind of failure.
-    pub loss: Loss,
+    pub loss: FailureKind,
     /// Whether the node was the coordinator when it failed.
     pub was_coordinator: bool,
     /// The reason reported by the node. It includes the requested duration, although the failure may have ended sooner.
@@ -103,7 +103,7 @@ pub fn seconds_since(start_unix_ms: u64, at_unix_ms: u64) -> f64 {
 
 /// A period during which a node did not respond to the observer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Silence {
+pub struct UnresponsivePeriod {
     pub node: NodeId,
     /// Time of the last response before the period, in Unix milliseconds.
     pub from_unix_ms: u64,
@@ -113,7 +113,7 @@ pub struct Silence {
 
 /// Returns the run's elections, oldest first. Of those before the load, only the last is kept, since it determined the
 /// initial coordinator.
-pub fn elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> {
+pub fn extract_elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> {
     let mut elections: Vec<Election> = events
         .iter()
         .filter_map(|event| match &event.what {
@@ -126,71 +126,76 @@ pub fn elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> {
     elections.sort_by(|left, right| {
         left.at_s.total_cmp(&right.at_s).then(left.result.coordinator.cmp(&right.result.coordinator))
     });
-    let before = elections.partition_point(|election| election.at_s < 0.0);
-    elections.split_off(before.saturating_sub(1))
+    let before_load = elections.partition_point(|election| election.at_s < 0.0);
+    elections.split_off(before_load.saturating_sub(1))
 }
 
 /// Returns the run's failures, oldest first. Most come from node events; the rest are inferred from unresponsive
 /// periods.
-pub fn failures(events: &[Event], silences: &[Silence], records: &[Record], start_unix_ms: u64) -> Vec<Failure> {
+pub fn extract_failures(
+    events: &[Event],
+    unresponsive: &[UnresponsivePeriod],
+    records: &[RequestRecord],
+    start_unix_ms: u64,
+) -> Vec<Failure> {
     let mut sorted: Vec<&Event> = events.iter().collect();
     sorted.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
-    let mut absences: Vec<Absence> = sorted.iter().filter_map(|event| reported_failure(event, &sorted)).collect();
-    absences.extend(isolations(&sorted));
-    let is_unexplained = |silence: &&Silence| {
-        let ends = silence.until_unix_ms.unwrap_or(u64::MAX);
-        let explains = |absence: &Absence| {
-            let until = absence.active_again.unwrap_or(u64::MAX);
-            absence.node == silence.node && absence.from <= ends && silence.from_unix_ms <= until
+    let mut outages: Vec<Outage> = sorted.iter().filter_map(|event| reported_outage(event, &sorted)).collect();
+    outages.extend(partition_outages(&sorted));
+    let is_unexplained = |period: &&UnresponsivePeriod| {
+        let period_end = period.until_unix_ms.unwrap_or(u64::MAX);
+        let overlaps_period = |outage: &Outage| {
+            let until = outage.active_again.unwrap_or(u64::MAX);
+            outage.node == period.node && outage.from <= period_end && period.from_unix_ms <= until
         };
-        !absences.iter().any(explains)
+        !outages.iter().any(overlaps_period)
     };
-    let silent: Vec<Absence> =
-        silences.iter().filter(is_unexplained).map(|silence| silent_failure(*silence, &sorted)).collect();
-    absences.extend(silent);
-    absences.retain(|absence| absence.active_again.is_none_or(|at| at > start_unix_ms));
-    absences.sort_by_key(|absence| (absence.from, absence.node));
+    let unexplained: Vec<Outage> =
+        unresponsive.iter().filter(is_unexplained).map(|period| unreported_outage(*period, &sorted)).collect();
+    outages.extend(unexplained);
+    outages.retain(|outage| outage.active_again.is_none_or(|at| at > start_unix_ms));
+    outages.sort_by_key(|outage| (outage.from, outage.node));
 
-    let load = AnswerTimes::of(records);
-    absences.into_iter().map(|absence| measure(absence, &sorted, &load, records, start_unix_ms)).collect()
+    let timeline = ResponseTimeline::from_records(records);
+    outages.into_iter().map(|outage| measure_impact(outage, &sorted, &timeline, records, start_unix_ms)).collect()
 }
 
 /// A period during which a node was unavailable. Times are Unix milliseconds.
-struct Absence {
+struct Outage {
     node: NodeId,
-    loss: Loss,
-    why: String,
+    kind: FailureKind,
+    reason: String,
     from: u64,
     until: Option<u64>,
     active_again: Option<u64>,
     recovery: Option<Recovery>,
 }
 
-/// Reconstructs the outage that starts at `begin` from the failed node's events. Returns `None` if `begin` is not a
+/// Reconstructs the outage that starts at `start` from the failed node's events. Returns `None` if `start` is not a
 /// failure.
-fn reported_failure(begin: &Event, sorted: &[&Event]) -> Option<Absence> {
-    let EventKind::StateChanged { to: NodeState::Failed, why, .. } = &begin.what else { return None };
+fn reported_outage(start: &Event, sorted: &[&Event]) -> Option<Outage> {
+    let EventKind::StateChanged { to: NodeState::Failed, why, .. } = &start.what else { return None };
     // Order by time first: sequence numbers restart after a node is killed.
     let order = |event: &Event| (event.at_unix_ms, event.seq);
-    let later = || sorted.iter().filter(|event| event.node == begin.node && order(event) > order(begin));
-    let fails = |event: &Event| matches!(event.what, EventKind::StateChanged { to: NodeState::Failed, .. });
-    let within = || later().take_while(|event| !fails(event));
-    let change_to = |wanted: NodeState| {
-        let changes = |event: &Event| matches!(event.what, EventKind::StateChanged { to, .. } if to == wanted);
-        within().find(|event| changes(event)).map(|event| event.at_unix_ms)
+    let later = || sorted.iter().filter(|event| event.node == start.node && order(event) > order(start));
+    let is_failure = |event: &Event| matches!(event.what, EventKind::StateChanged { to: NodeState::Failed, .. });
+    let during_outage = || later().take_while(|event| !is_failure(event));
+    let change_to = |state: NodeState| {
+        let is_transition = |event: &Event| matches!(event.what, EventKind::StateChanged { to, .. } if to == state);
+        during_outage().find(|event| is_transition(event)).map(|event| event.at_unix_ms)
     };
-    let recovery = within().find_map(|event| match event.what {
+    let recovery = during_outage().find_map(|event| match event.what {
         EventKind::Recovered { from, entries, took_ms } => Some(Recovery { from, entries, took_ms }),
         _ => None,
     });
     // Failing again before becoming Active ends this outage and starts a new one.
-    let next = later().find(|event| fails(event)).map(|event| event.at_unix_ms);
-    let active_again = change_to(NodeState::Active).or(next);
-    Some(Absence {
-        node: begin.node,
-        loss: Loss::Failed,
-        why: why.clone(),
-        from: begin.at_unix_ms,
+    let next_failure = later().find(|event| is_failure(event)).map(|event| event.at_unix_ms);
+    let active_again = change_to(NodeState::Active).or(next_failure);
+    Some(Outage {
+        node: start.node,
+        kind: FailureKind::Failed,
+        reason: why.clone(),
+        from: start.at_unix_ms,
         // A killed node restarts in the Recovering state without emitting an event, so fall back to when it became
         // Active.
         until: change_to(NodeState::Recovering).or(active_again),
@@ -200,9 +205,9 @@ fn reported_failure(begin: &Event, sorted: &[&Event]) -> Option<Absence> {
 }
 
 /// Returns the outages of nodes partitioned from all peers. Such an outage ends when the first link is restored.
-fn isolations(sorted: &[&Event]) -> Vec<Absence> {
+fn partition_outages(sorted: &[&Event]) -> Vec<Outage> {
     let nodes: BTreeSet<NodeId> = sorted.iter().map(|event| event.node).collect();
-    let mut absences: Vec<Absence> = Vec::new();
+    let mut outages: Vec<Outage> = Vec::new();
     for event in sorted {
         let cut = match &event.what {
             EventKind::LinkFaults { faults } => faults.iter().filter(|fault| fault.is_cut()).count(),
@@ -210,16 +215,16 @@ fn isolations(sorted: &[&Event]) -> Vec<Absence> {
             EventKind::StateChanged { to: NodeState::Active, .. } => 0,
             _ => continue,
         };
-        let is_alone = nodes.len() > 2 && cut + 1 >= nodes.len();
-        let open = absences.iter_mut().find(|absence| absence.node == event.node && absence.until.is_none());
-        match (open, is_alone) {
-            (Some(absence), false) => {
-                (absence.until, absence.active_again) = (Some(event.at_unix_ms), Some(event.at_unix_ms));
+        let is_isolated = nodes.len() > 2 && cut + 1 >= nodes.len();
+        let ongoing = outages.iter_mut().find(|outage| outage.node == event.node && outage.until.is_none());
+        match (ongoing, is_isolated) {
+            (Some(outage), false) => {
+                (outage.until, outage.active_again) = (Some(event.at_unix_ms), Some(event.at_unix_ms));
             }
-            (None, true) => absences.push(Absence {
+            (None, true) => outages.push(Outage {
                 node: event.node,
-                loss: Loss::CutOff,
-                why: "its links to all other nodes were cut".to_owned(),
+                kind: FailureKind::CutOff,
+                reason: "its links to all other nodes were cut".to_owned(),
                 from: event.at_unix_ms,
                 until: None,
                 active_again: None,
@@ -228,31 +233,37 @@ fn isolations(sorted: &[&Event]) -> Vec<Absence> {
             _ => {}
         }
     }
-    absences
+    outages
 }
 
 /// Builds the outage of a node that stopped responding without an explanatory event.
-fn silent_failure(silence: Silence, sorted: &[&Event]) -> Absence {
+fn unreported_outage(period: UnresponsivePeriod, sorted: &[&Event]) -> Outage {
     let becomes_active = |event: &&&Event| {
-        let is_it = event.node == silence.node && event.at_unix_ms >= silence.from_unix_ms;
-        is_it && matches!(event.what, EventKind::StateChanged { to: NodeState::Active, .. })
+        let is_same_node_later = event.node == period.node && event.at_unix_ms >= period.from_unix_ms;
+        is_same_node_later && matches!(event.what, EventKind::StateChanged { to: NodeState::Active, .. })
     };
     let active = sorted.iter().find(becomes_active).map(|event| event.at_unix_ms);
-    Absence {
-        node: silence.node,
-        loss: Loss::Silent,
-        why: "it did not answer any more".to_owned(),
-        from: silence.from_unix_ms,
-        until: silence.until_unix_ms,
-        active_again: silence.until_unix_ms.map(|until| active.unwrap_or(until).max(until)),
+    Outage {
+        node: period.node,
+        kind: FailureKind::Silent,
+        reason: "it did not answer any more".to_owned(),
+        from: period.from_unix_ms,
+        until: period.until_unix_ms,
+        active_again: period.until_unix_ms.map(|until| active.unwrap_or(until).max(until)),
         recovery: None,
     }
 }
 
 /// Computes the impact of an outage on requests.
-fn measure(absence: Absence, sorted: &[&Event], load: &AnswerTimes, records: &[Record], start_unix_ms: u64) -> Failure {
+fn measure_impact(
+    outage: Outage,
+    sorted: &[&Event],
+    timeline: &ResponseTimeline,
+    records: &[RequestRecord],
+    start_unix_ms: u64,
+) -> Failure {
     let seconds = |at: u64| seconds_since(start_unix_ms, at);
-    let Absence { node, loss, why, from, until, active_again, recovery } = absence;
+    let Outage { node, kind: loss, reason: why, from, until, active_again, recovery } = outage;
     let (from_s, active_again_s) = (seconds(from), active_again.map(seconds));
     let mut failure = Failure {
         node,
@@ -262,13 +273,13 @@ fn measure(absence: Absence, sorted: &[&Event], load: &AnswerTimes, records: &[R
         from_s,
         until_s: until.map(seconds),
         active_again_s,
-        cluster_window_ms: load.longest_gap_ms(from_s, active_again_s.unwrap_or(f64::INFINITY)),
+        cluster_window_ms: timeline.longest_gap_ms(from_s, active_again_s.unwrap_or(f64::INFINITY)),
         touched: 0,
         touched_and_failed: 0,
         longest_wait_ms: None,
         recovery,
     };
-    count_touched(&mut failure, records);
+    count_affected(&mut failure, records);
     failure
 }
 
@@ -288,20 +299,20 @@ fn coordinator_at(sorted: &[&Event], at_unix_ms: u64) -> Option<NodeId> {
 }
 
 /// Completion times of successful requests, in seconds since the load started.
-pub struct AnswerTimes {
+pub struct ResponseTimeline {
     /// Sorted in ascending order.
-    at: Vec<f64>,
+    timestamps: Vec<f64>,
     /// When the last request succeeded or failed.
     pub end: f64,
 }
 
-impl AnswerTimes {
-    pub fn of(records: &[Record]) -> AnswerTimes {
-        let answered = records.iter().filter(|record| record.answered_by().is_some());
-        let mut at: Vec<f64> = answered.map(|record| record.finished.as_secs_f64()).collect();
-        at.sort_by(f64::total_cmp);
+impl ResponseTimeline {
+    pub fn from_records(records: &[RequestRecord]) -> ResponseTimeline {
+        let successful = records.iter().filter(|record| record.successful_node().is_some());
+        let mut timestamps: Vec<f64> = successful.map(|record| record.finished.as_secs_f64()).collect();
+        timestamps.sort_by(f64::total_cmp);
         let end = records.iter().map(|record| record.finished.as_secs_f64()).fold(0.0, f64::max);
-        AnswerTimes { at, end }
+        ResponseTimeline { timestamps, end }
     }
 
     /// Returns the longest gap between responses from `from_s` to `until_s` or the end of the load, whichever is
@@ -311,10 +322,10 @@ impl AnswerTimes {
         if from_s >= until_s {
             return None;
         }
-        let within = self.at.iter().copied().filter(|at| (from_s..until_s).contains(at));
+        let in_range = self.timestamps.iter().copied().filter(|at| (from_s..until_s).contains(at));
         let mut previous = from_s;
         let mut longest: f64 = 0.0;
-        for at in within.chain([until_s]) {
+        for at in in_range.chain([until_s]) {
             longest = longest.max(at - previous);
             previous = at;
         }
@@ -322,7 +333,7 @@ impl AnswerTimes {
     }
 }
 
-fn count_touched(failure: &mut Failure, records: &[Record]) {
+fn count_affected(failure: &mut Failure, records: &[RequestRecord]) {
     let until = failure.until_s.unwrap_or(f64::INFINITY);
     for record in records {
         let (sent, finished) = (record.sent.as_secs_f64(), record.finished.as_secs_f64());
@@ -333,7 +344,7 @@ fn count_touched(failure: &mut Failure, records: &[Record]) {
             continue;
         }
         failure.touched += 1;
-        if record.answered_by().is_some() {
+        if record.successful_node().is_some() {
             let wait_ms = (finished - sent.max(failure.from_s)) * 1000.0;
             failure.longest_wait_ms = Some(failure.longest_wait_ms.unwrap_or(0.0).max(wait_ms));
         } else {
@@ -344,36 +355,38 @@ fn count_touched(failure: &mut Failure, records: &[Record]) {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::election::Cause;
+    use image_cloud_base::protocol::election::ElectionCause;
     use image_cloud_base::protocol::network_faults::LinkFault;
     use image_cloud_client::PlacedBy;
 
     use super::*;
     use crate::fixture::{self, START_UNIX_MS};
 
-    fn close(left: Option<f64>, right: f64) -> bool {
+    fn approx_eq(left: Option<f64>, right: f64) -> bool {
         left.is_some_and(|value| (value - right).abs() < 1e-6)
     }
 
     #[test]
-    fn elections_come_in_order_with_their_times() {
-        let elections = elections(&fixture::events(), START_UNIX_MS);
-        let found: Vec<_> = elections.iter().map(|election| (election.at_s, election.coordinator().0)).collect();
-        assert_eq!(found, [(-0.4, 1), (2.18, 2)]);
+    fn elections_are_sorted_with_relative_times() {
+        let elections = extract_elections(&fixture::events(), START_UNIX_MS);
+        let actual: Vec<_> = elections.iter().map(|election| (election.at_s, election.coordinator().0)).collect();
+        assert_eq!(actual, [(-0.4, 1), (2.18, 2)]);
     }
 
     #[test]
-    fn a_failure_has_a_span_a_window_touched_requests_and_a_recovery() {
+    fn failure_reports_span_window_affected_requests_and_recovery() {
         // Responses arrive every 100 ms until the failure at 2.0 s, pause until 2.35 s, then resume until 5 s.
-        let mut records: Vec<Record> =
-            (0..20).map(|turn| fixture::answered(turn, 1, turn * 100, turn * 100 + 50)).collect();
-        records.extend((0..27).map(|turn| fixture::answered(20 + turn, 2, 2300 + turn * 100, 2350 + turn * 100)));
+        let mut records: Vec<RequestRecord> =
+            (0..20).map(|index| fixture::success_record(index, 1, index * 100, index * 100 + 50)).collect();
+        records.extend(
+            (0..27).map(|index| fixture::success_record(20 + index, 2, 2300 + index * 100, 2350 + index * 100)),
+        );
         // Two requests were in flight on node 1 when it failed. One succeeded on node 3 at 3.2 s; the other timed out.
-        let mut saved = fixture::answered(90, 3, 1900, 3200);
-        saved.attempts.insert(0, fixture::attempt(Some(1), PlacedBy::Coordinator, Some("timeout")));
-        records.push(saved);
-        records.push(fixture::failed(91, "timeout", 1950, 3300));
-        let failures = failures(&fixture::events(), &[], &records, START_UNIX_MS);
+        let mut retried = fixture::success_record(90, 3, 1900, 3200);
+        retried.attempts.insert(0, fixture::attempt(Some(1), PlacedBy::Coordinator, Some("timeout")));
+        records.push(retried);
+        records.push(fixture::failed_record(91, "timeout", 1950, 3300));
+        let failures = extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
         assert_eq!(failures.len(), 1);
         let failure = &failures[0];
         assert!(failure.was_coordinator);
@@ -381,27 +394,27 @@ mod tests {
             (failure.node, failure.from_s, failure.until_s, failure.active_again_s),
             (NodeId(1), 2.0, Some(4.0), Some(4.14))
         );
-        assert!(close(failure.cluster_window_ms, 350.0), "{:?}", failure.cluster_window_ms);
+        assert!(approx_eq(failure.cluster_window_ms, 350.0), "{:?}", failure.cluster_window_ms);
         assert_eq!((failure.touched, failure.touched_and_failed), (2, 1));
-        assert!(close(failure.longest_wait_ms, 1200.0), "{:?}", failure.longest_wait_ms);
+        assert!(approx_eq(failure.longest_wait_ms, 1200.0), "{:?}", failure.longest_wait_ms);
         assert_eq!(failure.recovery, Some(Recovery { from: Some(NodeId(2)), entries: 12, took_ms: 140 }));
     }
 
     #[test]
-    fn events_of_a_restarted_node_may_repeat_sequence_numbers() {
+    fn restarted_node_may_reuse_sequence_numbers() {
         use NodeState::{Active, Failed, Recovering};
         let events = [
             fixture::state_change(1, 2, -800, Recovering, Active),
             fixture::state_change(1, 0, 1000, Active, Failed),
             fixture::state_change(1, 2, 3200, Recovering, Active),
         ];
-        let failures = failures(&events, &[], &[], START_UNIX_MS);
+        let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
         let Failure { from_s, until_s, active_again_s, .. } = failures[0];
         assert_eq!((from_s, until_s, active_again_s), (1.0, Some(3.2), Some(3.2)));
     }
 
     #[test]
-    fn a_failure_during_recovery_counts_as_a_second_failure() {
+    fn failure_during_recovery_counts_separately() {
         use NodeState::{Active, Failed, Recovering};
         let events = [
             fixture::state_change(1, 1, 1000, Active, Failed),
@@ -409,15 +422,15 @@ mod tests {
             fixture::state_change(1, 3, 2100, Recovering, Failed),
             fixture::state_change(1, 4, 3000, Recovering, Active),
         ];
-        let found = failures(&events, &[], &[], START_UNIX_MS);
-        let spans: Vec<_> = found.iter().map(|failure| (failure.from_s, failure.active_again_s)).collect();
+        let actual = extract_failures(&events, &[], &[], START_UNIX_MS);
+        let spans: Vec<_> = actual.iter().map(|failure| (failure.from_s, failure.active_again_s)).collect();
         assert_eq!(spans, [(1.0, Some(2.1)), (2.1, Some(3.0))]);
     }
 
     #[test]
-    fn a_failure_after_the_load_has_no_window_and_no_end_if_the_run_ends_first() {
+    fn unfinished_failure_after_load_has_no_window_or_end() {
         let events = &fixture::events()[..2];
-        let failures = failures(events, &[], &[fixture::answered(0, 1, 0, 50)], START_UNIX_MS);
+        let failures = extract_failures(events, &[], &[fixture::success_record(0, 1, 0, 50)], START_UNIX_MS);
         assert_eq!(
             (failures[0].until_s, failures[0].active_again_s, failures[0].cluster_window_ms),
             (None, None, None)
@@ -425,20 +438,20 @@ mod tests {
     }
 
     #[test]
-    fn a_window_ends_with_the_recovery_or_with_the_load() {
-        let gap = |at: &[f64], end, until| AnswerTimes { at: at.to_vec(), end }.longest_gap_ms(2.0, until);
-        assert!(close(gap(&[1.0, 9.0], 9.0, 4.0), 2000.0));
-        assert!(close(gap(&[1.0, 2.5, 3.0, 9.0], 9.0, 4.0), 1000.0));
+    fn window_ends_at_recovery_or_end_of_load() {
+        let gap = |at: &[f64], end, until| ResponseTimeline { timestamps: at.to_vec(), end }.longest_gap_ms(2.0, until);
+        assert!(approx_eq(gap(&[1.0, 9.0], 9.0, 4.0), 2000.0));
+        assert!(approx_eq(gap(&[1.0, 2.5, 3.0, 9.0], 9.0, 4.0), 1000.0));
         assert_eq!(gap(&[1.0], 1.0, 4.0), None);
         // Requests kept failing for 30 s after the last successful response.
-        assert!(close(gap(&[1.0, 2.1], 32.1, f64::INFINITY), 30_000.0));
+        assert!(approx_eq(gap(&[1.0, 2.1], 32.1, f64::INFINITY), 30_000.0));
     }
 
     #[test]
-    fn only_the_coordinator_at_the_time_of_the_failure_is_marked() {
+    fn was_coordinator_reflects_time_of_failure() {
         let mut events = fixture::events();
         events.push(fixture::state_change(3, 1, 5000, NodeState::Active, NodeState::Failed));
-        let failures = failures(&events, &[], &[], START_UNIX_MS);
+        let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
         assert_eq!(
             failures.iter().map(|failure| (failure.node.0, failure.was_coordinator)).collect::<Vec<_>>(),
             [(1, true), (3, false)]
@@ -446,37 +459,37 @@ mod tests {
     }
 
     #[test]
-    fn nodes_killed_or_cut_off_from_outside_count_as_failed() {
+    fn externally_killed_or_partitioned_nodes_count_as_failed() {
         let cut = |peers: &[u16]| {
             let fault = |peer: &u16| LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(NodeId(*peer)) };
             EventKind::LinkFaults { faults: peers.iter().map(fault).collect() }
         };
-        let (wall, active) = (|ms: i64| START_UNIX_MS.saturating_add_signed(ms), NodeState::Active);
+        let (unix_ms, active) = (|ms: i64| START_UNIX_MS.saturating_add_signed(ms), NodeState::Active);
         let events = [
-            fixture::elected(1, 1, -90_000, 1, Cause::FirstStart),
-            fixture::elected(2, 1, 1200, 2, Cause::ConnectionRefused),
+            fixture::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart),
+            fixture::election_event(2, 1, 1200, 2, ElectionCause::ConnectionRefused),
             fixture::state_change(1, 1, 5000, NodeState::Recovering, active),
             fixture::event(2, 2, 7000, cut(&[1, 3])),
             fixture::event(1, 2, 7000, cut(&[2])),
             fixture::event(3, 1, 7000, cut(&[2])),
             fixture::event(2, 3, 9000, cut(&[])),
         ];
-        let silence = |node, from, until| Silence {
+        let period = |node, from, until| UnresponsivePeriod {
             node: NodeId(node),
-            from_unix_ms: wall(from),
-            until_unix_ms: Some(wall(until)),
+            from_unix_ms: unix_ms(from),
+            until_unix_ms: Some(unix_ms(until)),
         };
-        let silences = [silence(1, 1000, 4800), silence(3, -9000, -4000)];
-        let found = failures(&events, &silences, &[], START_UNIX_MS);
-        let found: Vec<_> = found
+        let silences = [period(1, 1000, 4800), period(3, -9000, -4000)];
+        let actual = extract_failures(&events, &silences, &[], START_UNIX_MS);
+        let actual: Vec<_> = actual
             .iter()
             .map(|failure| {
                 (failure.node.0, failure.loss, failure.was_coordinator, failure.from_s, failure.active_again_s)
             })
             .collect();
         assert_eq!(
-            found,
-            [(1, Loss::Silent, true, 1.0, Some(5.0)), (2, Loss::CutOff, true, 7.0, Some(9.0))],
+            actual,
+            [(1, FailureKind::Silent, true, 1.0, Some(5.0)), (2, FailureKind::CutOff, true, 7.0, Some(9.0))],
             "a silence before the load does not count"
         );
     }

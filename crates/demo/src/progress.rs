@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Whether to draw the progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bar {
+pub enum BarVisibility {
     /// Draw it if stderr is a terminal.
     Shown,
     /// Never draw it.
@@ -22,10 +22,10 @@ pub struct Progress {
 
 impl Progress {
     /// Creates a progress bar for `total` requests.
-    pub fn new(total: u64, wanted: Bar) -> Progress {
-        let target = match wanted {
-            Bar::Shown => ProgressDrawTarget::stderr(),
-            Bar::Hidden => ProgressDrawTarget::hidden(),
+    pub fn new(total: u64, visibility: BarVisibility) -> Progress {
+        let target = match visibility {
+            BarVisibility::Shown => ProgressDrawTarget::stderr(),
+            BarVisibility::Hidden => ProgressDrawTarget::hidden(),
         };
         let bar = ProgressBar::with_draw_target(Some(total), target);
         let template = "{bar:20} {pos}/{len}  {wide_msg}";
@@ -34,7 +34,7 @@ impl Progress {
     }
 
     /// Prints a line, above the bar if there is one.
-    pub fn say(&self, text: &str) {
+    pub fn println(&self, text: &str) {
         self.bar.suspend(|| eprintln!("{}", text.trim_end()));
     }
 
@@ -58,15 +58,19 @@ pub struct MovingRate {
 impl MovingRate {
     const WINDOW: Duration = Duration::from_secs(1);
 
-    /// Records that `done` requests have completed by `at`, and returns the current rate.
-    pub fn look(&mut self, at: Duration, done: u64) -> f64 {
-        self.samples.push_back((at, done));
+    /// Records that `done` requests have completed by `elapsed`, and returns the current rate.
+    pub fn record(&mut self, elapsed: Duration, done: u64) -> f64 {
+        self.samples.push_back((elapsed, done));
         // Keep one sample that is at least a window old, so that the samples span the full window.
-        while self.samples.get(1).is_some_and(|(second, _)| at.saturating_sub(*second) >= Self::WINDOW) {
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|(second_oldest, _)| elapsed.saturating_sub(*second_oldest) >= Self::WINDOW)
+        {
             self.samples.pop_front();
         }
         let (first_at, first_done) = self.samples[0];
-        let seconds = at.saturating_sub(first_at).as_secs_f64();
+        let seconds = elapsed.saturating_sub(first_at).as_secs_f64();
         if seconds > 0.0 { done.saturating_sub(first_done) as f64 / seconds } else { 0.0 }
     }
 }
@@ -76,10 +80,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_covers_the_last_second_and_falls_to_zero_without_progress() {
+    fn rate_covers_last_second_and_decays_to_zero() {
         let mut rate = MovingRate::default();
         let rates: Vec<f64> =
-            (0..=20u64).map(|tick| rate.look(Duration::from_millis(tick * 100), tick.min(10) * 5)).collect();
+            (0..=20u64).map(|tick| rate.record(Duration::from_millis(tick * 100), tick.min(10) * 5)).collect();
         assert_eq!((rates[0], rates[5], rates[10]), (0.0, 50.0, 50.0));
         assert_eq!((rates[15], rates[20]), (25.0, 0.0));
     }

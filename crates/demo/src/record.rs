@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::Operation;
-use image_cloud_client::{Attempt, PlacedBy, RequestFailed};
+use image_cloud_client::{Attempt, JobError, PlacedBy};
 
 /// The result of one request. Times are relative to the start of the load.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Record {
+pub struct RequestRecord {
     /// Zero-based index of the request in the run.
     pub index: u64,
     /// Zero-based index of the sending client.
     pub client: u32,
     /// The request kind. For a view, it also indicates whether the view was granted.
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// Index of the input image.
     pub picture: usize,
     /// The scheduled send time in the open-loop model; the actual send time in the closed-loop model.
@@ -26,12 +26,12 @@ pub struct Record {
     pub bytes_in: u64,
     /// Every attempt, in order.
     pub attempts: Vec<AttemptRecord>,
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
 }
 
 /// The kind of request. Views are split by result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RequestKind {
     /// A seal job.
     Seal,
     /// A label job.
@@ -42,28 +42,28 @@ pub enum Kind {
     Refusal,
 }
 
-impl Kind {
+impl RequestKind {
     /// Returns the name used in reports.
     pub const fn name(self) -> &'static str {
         match self {
-            Kind::Seal => "seal",
-            Kind::Label => "label",
-            Kind::View => "view",
-            Kind::Refusal => "refusal",
+            RequestKind::Seal => "seal",
+            RequestKind::Label => "label",
+            RequestKind::View => "view",
+            RequestKind::Refusal => "refusal",
         }
     }
 
     /// Returns whether this is an image job, which is placed on a chosen node. Other requests go to the coordinator.
     pub const fn is_job(self) -> bool {
-        matches!(self, Kind::Seal | Kind::Label)
+        matches!(self, RequestKind::Seal | RequestKind::Label)
     }
 }
 
-impl From<Operation> for Kind {
-    fn from(operation: Operation) -> Kind {
+impl From<Operation> for RequestKind {
+    fn from(operation: Operation) -> RequestKind {
         match operation {
-            Operation::Seal => Kind::Seal,
-            Operation::Label => Kind::Label,
+            Operation::Seal => RequestKind::Seal,
+            Operation::Label => RequestKind::Label,
         }
     }
 }
@@ -81,7 +81,7 @@ pub struct AttemptRecord {
 
 /// The final result of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// Succeeded and passed verification, if it was verified.
     Answered {
         /// The node that responded.
@@ -108,7 +108,7 @@ pub enum Outcome {
     NotSent,
 }
 
-impl Record {
+impl RequestRecord {
     /// Returns the time from the scheduled send to the result, as a user would experience it.
     pub fn latency(&self) -> Duration {
         self.finished.saturating_sub(self.intended)
@@ -120,9 +120,9 @@ impl Record {
     }
 
     /// Returns the node that responded, if the request succeeded.
-    pub fn answered_by(&self) -> Option<NodeId> {
+    pub fn successful_node(&self) -> Option<NodeId> {
         match self.outcome {
-            Outcome::Answered { node, .. } => Some(node),
+            RequestOutcome::Answered { node, .. } => Some(node),
             _ => None,
         }
     }
@@ -130,17 +130,17 @@ impl Record {
     /// Returns the failure code, or `None` if the request succeeded.
     pub fn failure(&self) -> Option<&str> {
         match &self.outcome {
-            Outcome::Answered { .. } => None,
-            Outcome::Wrong { .. } => Some("wrong_answer"),
-            Outcome::Failed { reason, .. } => Some(reason),
-            Outcome::NotSent => Some("not_sent"),
+            RequestOutcome::Answered { .. } => None,
+            RequestOutcome::Wrong { .. } => Some("wrong_answer"),
+            RequestOutcome::Failed { reason, .. } => Some(reason),
+            RequestOutcome::NotSent => Some("not_sent"),
         }
     }
 }
 
 /// A request that failed after all attempts.
 #[derive(Clone, Debug)]
-pub struct Refused {
+pub struct RequestError {
     /// Short code for grouping failures.
     pub reason: String,
     /// Human-readable description.
@@ -148,8 +148,8 @@ pub struct Refused {
     pub attempts: Vec<Attempt>,
 }
 
-impl From<RequestFailed> for Refused {
-    fn from(failed: RequestFailed) -> Refused {
-        Refused { reason: failed.last.code(), detail: failed.to_string(), attempts: failed.attempts }
+impl From<JobError> for RequestError {
+    fn from(error: JobError) -> RequestError {
+        RequestError { reason: error.last.code(), detail: error.to_string(), attempts: error.attempts }
     }
 }

@@ -15,17 +15,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// Fails if the hashes differ or the nodes do not converge in time.
-pub async fn until_equal(cluster: &Cluster) -> Result<StateHash> {
+pub async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHash> {
     let deadline = now() + CATCH_UP_TIMEOUT;
     loop {
-        let answers = cluster.state_hashes().await;
-        let nodes = answers.len();
-        let hashes: Vec<StateHash> = answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect();
+        let responses = cluster.state_hashes().await;
+        let node_count = responses.len();
+        let hashes: Vec<StateHash> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
         if let Some(first) = hashes.first()
-            && hashes.len() == nodes
-            && hashes.iter().all(|found| found.commit == first.commit)
+            && hashes.len() == node_count
+            && hashes.iter().all(|state| state.commit == first.commit)
         {
-            let is_equal = hashes.iter().all(|found| found.hash == first.hash);
+            let is_equal = hashes.iter().all(|state| state.hash == first.hash);
             ensure!(is_equal, "after {} entries the replicas differ: {hashes:?}", first.commit);
             return Ok(first.clone());
         }

@@ -2,8 +2,8 @@
 //! on the run ID.
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::{Label, SealForm};
-use image_cloud_client::Work;
+use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_client::JobSpec;
 
 /// The operations that the clients request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
@@ -21,7 +21,7 @@ pub enum WorkMix {
 
 /// The inputs from which all requests of a run are derived.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct LoadPlan {
     pub seed: u64,
     /// Makes request IDs differ between runs with the same seed, so that no node serves a cached response from an
     /// earlier run.
@@ -36,7 +36,7 @@ pub struct Plan {
 }
 
 #[derive(Clone, Debug)]
-pub struct Planned {
+pub struct PlannedRequest {
     /// Zero-based index of the request in the run.
     pub index: u64,
     /// Zero-based index of the sending client.
@@ -45,45 +45,46 @@ pub struct Planned {
     /// Index of the input image.
     pub picture: usize,
     /// The operation. Each label is unique, so verification detects a response that belongs to another request.
-    pub work: Work,
+    pub work: JobSpec,
 }
 
-impl Plan {
+impl LoadPlan {
     /// Returns the number of requests in the run.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests_each)
     }
 
-    /// Returns request number `turn` of `client` (both zero-based). Consecutive requests belong to different clients,
+    /// Returns request number `sequence` of `client` (both zero-based). Consecutive requests belong to different clients,
     /// so that all clients send at the same rate in the open-loop model.
-    pub fn request(&self, client: u32, turn: u32) -> Planned {
-        let index = u64::from(turn) * u64::from(self.clients) + u64::from(client);
+    pub fn request(&self, client: u32, sequence: u32) -> PlannedRequest {
+        let index = u64::from(sequence) * u64::from(self.clients) + u64::from(client);
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"image-cloud demo request");
         hasher.update(&self.seed.to_le_bytes());
         hasher.update(&index.to_le_bytes());
-        let choice = hasher.finalize();
+        let choice_hash = hasher.finalize();
         hasher.update(self.run_id.as_bytes());
-        let unique = hasher.finalize();
+        let id_hash = hasher.finalize();
         let mut id = [0; 16];
-        id.copy_from_slice(&unique.as_bytes()[..16]);
+        id.copy_from_slice(&id_hash.as_bytes()[..16]);
         // Pick the image pseudorandomly so that no client or node always gets the same one.
-        let number = u64::from_le_bytes(choice.as_bytes()[..8].try_into().expect("a slice of eight bytes has eight"));
-        let one_of = |count: usize| (number % count.max(1) as u64) as usize;
-        let labels = match self.mix {
+        let random =
+            u64::from_le_bytes(choice_hash.as_bytes()[..8].try_into().expect("a slice of eight bytes has eight"));
+        let pick_index = |count: usize| (random % count.max(1) as u64) as usize;
+        let is_label = match self.mix {
             // With `--op share`, the clients follow `SharePlan` and use only this request's ID and image.
             WorkMix::Seal | WorkMix::Share => false,
             WorkMix::Label => true,
             WorkMix::Mix => !index.is_multiple_of(2),
         };
-        let (picture, work) = match self.labelled.get(one_of(self.labelled.len())) {
-            Some(picture) if labels => {
+        let (image_index, work) = match self.labelled.get(pick_index(self.labelled.len())) {
+            Some(image_index) if is_label => {
                 let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
-                (*picture, Work::Label(Label { usernames, quota: index + 1 }))
+                (*image_index, JobSpec::Label(Label { usernames, quota: index + 1 }))
             }
-            _ => (one_of(self.pictures), Work::Seal(SealForm::Compact)),
+            _ => (pick_index(self.pictures), JobSpec::Seal(SealFormat::Compact)),
         };
-        Planned { index, client, id: RequestId(id), picture, work }
+        PlannedRequest { index, client, id: RequestId(id), picture: image_index, work }
     }
 }
 
@@ -95,20 +96,28 @@ mod tests {
 
     use super::*;
 
-    fn plan(seed: u64, run_id: &str) -> Plan {
-        let labelled = (0..8).collect();
-        Plan { seed, run_id: run_id.into(), clients: 5, requests_each: 40, mix: WorkMix::Mix, pictures: 8, labelled }
+    fn plan(seed: u64, run_id: &str) -> LoadPlan {
+        let labelable = (0..8).collect();
+        LoadPlan {
+            seed,
+            run_id: run_id.into(),
+            clients: 5,
+            requests_each: 40,
+            mix: WorkMix::Mix,
+            pictures: 8,
+            labelled: labelable,
+        }
     }
 
-    fn all(plan: &Plan) -> Vec<Planned> {
+    fn all_requests(plan: &LoadPlan) -> Vec<PlannedRequest> {
         (0..plan.requests_each)
-            .flat_map(|turn| (0..plan.clients).map(move |client| plan.request(client, turn)))
+            .flat_map(|sequence| (0..plan.clients).map(move |client| plan.request(client, sequence)))
             .collect()
     }
 
     #[test]
-    fn runs_with_the_same_seed_have_the_same_plan_but_different_request_ids() {
-        let (first, second) = (all(&plan(7, "a")), all(&plan(7, "b")));
+    fn same_seed_gives_same_plan_with_different_request_ids() {
+        let (first, second) = (all_requests(&plan(7, "a")), all_requests(&plan(7, "b")));
         let ids: BTreeSet<_> = first.iter().chain(&second).map(|request| request.id).collect();
         assert_eq!(ids.len(), 400, "an id of one run must not be answered from the cache of another");
         for (left, right) in first.iter().zip(&second) {
@@ -117,28 +126,28 @@ mod tests {
                 (right.index, right.picture, right.work.operation())
             );
         }
-        assert_eq!(first[3].id, all(&plan(7, "a"))[3].id);
+        assert_eq!(first[3].id, all_requests(&plan(7, "a"))[3].id);
     }
 
     #[test]
-    fn requests_are_numbered_without_gaps_and_use_every_picture_and_operation() {
-        let requests = all(&plan(7, "a"));
+    fn requests_are_contiguous_and_cover_all_images_and_operations() {
+        let requests = all_requests(&plan(7, "a"));
         let indices: Vec<_> = requests.iter().map(|request| request.index).collect();
         assert_eq!(indices, (0..200).collect::<Vec<_>>());
-        let pictures: BTreeSet<_> = requests.iter().map(|request| request.picture).collect();
-        assert_eq!(pictures.len(), 8);
+        let images: BTreeSet<_> = requests.iter().map(|request| request.picture).collect();
+        assert_eq!(images.len(), 8);
         assert_eq!(requests.iter().filter(|request| request.work.operation() == Operation::Seal).count(), 100);
     }
 
     #[test]
-    fn only_suitable_pictures_are_labelled_and_all_are_sealed() {
-        let pictures = |labelled: &[usize], operation| -> BTreeSet<usize> {
-            let requests = all(&Plan { labelled: labelled.to_vec(), ..plan(7, "a") });
-            let of_these = requests.iter().filter(|request| request.work.operation() == operation);
-            of_these.map(|request| request.picture).collect()
+    fn only_suitable_images_are_labeled_and_all_are_sealed() {
+        let images_for = |labelable: &[usize], operation| -> BTreeSet<usize> {
+            let requests = all_requests(&LoadPlan { labelled: labelable.to_vec(), ..plan(7, "a") });
+            let matching = requests.iter().filter(|request| request.work.operation() == operation);
+            matching.map(|request| request.picture).collect()
         };
-        assert_eq!(pictures(&[1, 4], Operation::Label), [1, 4].into());
-        assert_eq!(pictures(&[1, 4], Operation::Seal), (0..8).collect());
-        assert_eq!(pictures(&[], Operation::Label), [].into());
+        assert_eq!(images_for(&[1, 4], Operation::Label), [1, 4].into());
+        assert_eq!(images_for(&[1, 4], Operation::Seal), (0..8).collect());
+        assert_eq!(images_for(&[], Operation::Label), [].into());
     }
 }

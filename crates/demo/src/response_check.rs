@@ -1,11 +1,11 @@
 //! Verifies job output: a label must read back as requested, and a sealed image must unseal to the exact original
 //! bytes.
 
-use image_cloud_client::Work;
+use image_cloud_client::JobSpec;
 use image_cloud_image::{ClusterKey, Limits, read_label, unseal};
 
-use crate::images::Picture;
-use crate::verifier::{Checker, same_bytes};
+use crate::images::InputImage;
+use crate::verifier::{ResponseChecker, compare_bytes};
 
 pub struct ImageChecker {
     /// The cluster key, if known. Required only for verifying sealed images.
@@ -13,26 +13,30 @@ pub struct ImageChecker {
     pub limits: Limits,
 }
 
-impl Checker for ImageChecker {
-    fn check(&self, work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String> {
+impl ResponseChecker for ImageChecker {
+    fn check(&self, work: &JobSpec, image: &InputImage, output: &[u8]) -> Result<(), String> {
         match work {
-            Work::Label(wanted) | Work::SignedLabel(wanted, _) => {
-                let found =
-                    read_label(answer, &self.limits).map_err(|error| format!("no label in the answer: {error}"))?;
-                if found == *wanted { Ok(()) } else { Err(format!("the label is {found:?} instead of {wanted:?}")) }
+            JobSpec::Label(expected) | JobSpec::SignedLabel(expected, _) => {
+                let actual =
+                    read_label(output, &self.limits).map_err(|error| format!("no label in the answer: {error}"))?;
+                if actual == *expected {
+                    Ok(())
+                } else {
+                    Err(format!("the label is {actual:?} instead of {expected:?}"))
+                }
             }
-            Work::Seal(_) | Work::SealOwned(..) => {
+            JobSpec::Seal(_) | JobSpec::SealOwned(..) => {
                 let key =
                     self.cluster_key.as_ref().ok_or("a locked picture cannot be opened without the cluster key")?;
-                let opened = unseal(answer, key, &self.limits)
+                let unsealed = unseal(output, key, &self.limits)
                     .map_err(|error| format!("the locked picture does not open: {error}"))?;
-                if opened.name != picture.name {
+                if unsealed.name != image.name {
                     return Err(format!(
                         "the locked picture holds \"{}\" instead of \"{}\"",
-                        opened.name, picture.name
+                        unsealed.name, image.name
                     ));
                 }
-                same_bytes(&opened.original, &picture.bytes)
+                compare_bytes(&unsealed.original, &image.bytes)
             }
         }
     }

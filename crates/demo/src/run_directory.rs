@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use image_cloud_base::protocol::event::Event;
 
-use crate::record::Record;
+use crate::record::RequestRecord;
 use crate::report::{Report, hdr, html, json, svg, text};
 use crate::statistics::Statistics;
 
 /// Default parent of run directories.
-const RUNS: &str = "runs";
+const RUNS_DIR: &str = "runs";
 
 /// The files written for every report, complete or partial, in the order the report lists them.
-pub const FILES: [&str; 7] =
+pub const REPORT_FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
 /// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
-pub fn run_id(unix_ms: u64, process: u32) -> String {
-    let digest = blake3::hash(format!("{unix_ms} {process}").as_bytes()).to_hex();
+pub fn run_id(unix_ms: u64, pid: u32) -> String {
+    let digest = blake3::hash(format!("{unix_ms} {pid}").as_bytes()).to_hex();
     let (year, month, day) = civil_from_days(unix_ms / 86_400_000);
     let seconds = unix_ms / 1000 % 86_400;
     let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
@@ -44,8 +44,8 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
 ///
 /// # Errors
 /// Fails if the directory cannot be created.
-pub fn create(chosen: Option<&Path>, run_id: &str) -> Result<PathBuf> {
-    let directory = chosen.map_or_else(|| Path::new(RUNS).join(run_id), Path::to_path_buf);
+pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
+    let directory = requested.map_or_else(|| Path::new(RUNS_DIR).join(run_id), Path::to_path_buf);
     fs::create_dir_all(&directory).with_context(|| {
         format!("cannot make the run directory {}; choose another with --out DIR", directory.display())
     })?;
@@ -55,16 +55,17 @@ pub fn create(chosen: Option<&Path>, run_id: &str) -> Result<PathBuf> {
 /// Points `runs/latest` at a run. Call this only after writing the report, so that failed runs, tours and lessons do
 /// not move the link.
 pub fn update_latest_link(run_id: &str) {
-    point_latest(Path::new(RUNS), run_id);
+    replace_latest_link(Path::new(RUNS_DIR), run_id);
 }
 
 /// Replaces the symlink atomically. Only logs a warning on file systems without symlinks.
-fn point_latest(runs: &Path, run_id: &str) {
-    let fresh = runs.join(format!(".latest-{run_id}"));
-    let made = std::os::unix::fs::symlink(run_id, &fresh).and_then(|()| fs::rename(&fresh, runs.join("latest")));
-    if let Err(error) = made {
+fn replace_latest_link(runs: &Path, run_id: &str) {
+    let temp_link = runs.join(format!(".latest-{run_id}"));
+    let result =
+        std::os::unix::fs::symlink(run_id, &temp_link).and_then(|()| fs::rename(&temp_link, runs.join("latest")));
+    if let Err(error) = result {
         log::warn!("cannot point {}/latest at this run: {error}", runs.display());
-        let _ = fs::remove_file(fresh);
+        let _ = fs::remove_file(temp_link);
     }
 }
 
@@ -72,28 +73,28 @@ fn point_latest(runs: &Path, run_id: &str) {
 ///
 /// # Errors
 /// Fails if a file cannot be written.
-pub fn write(
+pub fn write_report(
     directory: &Path,
     report: &Report,
     statistics: &Statistics,
-    records: &[Record],
+    records: &[RequestRecord],
     events: &[Event],
 ) -> Result<()> {
-    let hlog = hdr::hlog(records, report.run.started_unix_ms).map_err(anyhow::Error::msg).context("run.hlog")?;
+    let hlog = hdr::encode_hlog(records, report.run.started_unix_ms).map_err(anyhow::Error::msg).context("run.hlog")?;
     let mut lines = String::new();
     for event in events {
         writeln!(lines, "{}", serde_json::to_string(event)?)?;
     }
-    let contents: [Vec<u8>; FILES.len()] = [
-        html::html(report).into(),
-        text::page(report).into(),
-        json::json(report).into(),
-        svg::picture(report).into(),
-        hdr::hgrm(&statistics.all).into(),
+    let contents: [Vec<u8>; REPORT_FILES.len()] = [
+        html::render_html(report).into(),
+        text::render_text(report).into(),
+        json::render_json(report).into(),
+        svg::render_svg_file(report).into(),
+        hdr::format_hgrm(&statistics.all).into(),
         hlog,
         lines.into(),
     ];
-    for (name, content) in FILES.iter().zip(contents) {
+    for (name, content) in REPORT_FILES.iter().zip(contents) {
         let path = directory.join(name);
         if let Err(error) = fs::write(&path, content) {
             // Remove the partial file so that the run does not appear corrupt.
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_id_begins_with_the_start_time_in_utc() {
+    fn run_id_starts_with_utc_timestamp() {
         let time_of = |unix_ms| run_id(unix_ms, 1)[..15].to_owned();
         assert_eq!(time_of(0), "19700101-000000");
         assert_eq!(time_of(951_782_399_000), "20000228-235959");
@@ -121,11 +122,11 @@ mod tests {
     }
 
     #[test]
-    fn latest_points_at_the_last_run_and_moves() {
+    fn latest_link_follows_most_recent_run() {
         let runs = tempfile::tempdir().unwrap();
         for id in ["a", "b"] {
             fs::create_dir(runs.path().join(id)).unwrap();
-            point_latest(runs.path(), id);
+            replace_latest_link(runs.path(), id);
             assert_eq!(fs::read_link(runs.path().join("latest")).unwrap(), Path::new(id));
         }
         assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link stays");

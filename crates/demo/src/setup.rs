@@ -4,28 +4,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use image_cloud_base::config::FailureNumbers;
+use image_cloud_base::config::FailureConfig;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::LivePage;
-use image_cloud_client::web::dashboard::request_stats::Answers;
+use image_cloud_client::web::dashboard::request_stats::ResponseStats;
 use image_cloud_client::{ClientSettings, Cluster};
 use thiserror::Error;
 
-use crate::cluster::{ClusterError, ClusterPlan, Echo, OwnCluster, SharedCluster};
-use crate::host_info::host;
-use crate::images::{self, Picture, PictureError};
-use crate::observer::{Observer, narrate};
-use crate::options::{FailureMode, Options, Target};
-use crate::progress::{Bar, Progress};
-use crate::report::{Host, Run, Tool, text};
+use crate::cluster::{ClusterError, ClusterPlan, Echo, LocalCluster, SharedCluster};
+use crate::host_info::host_info;
+use crate::images::{self, InputImage, InputImageError};
+use crate::observer::{Observer, format_event};
+use crate::options::{ClusterTarget, FailureMode, RunOptions};
+use crate::progress::{BarVisibility, Progress};
+use crate::report::{HostInfo, RunSettings, ToolInfo, text};
 use crate::request_plan::WorkMix;
-use crate::share::Share;
+use crate::share::ShareWorkload;
 use crate::share::plan::SharePlan;
 use crate::{dashboard, run_directory, terminal};
 
 /// An error that prevents a run from starting. Each variant has its own exit code.
 #[derive(Debug, Error)]
-pub enum Refusal {
+pub enum SetupError {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
@@ -34,26 +34,26 @@ pub enum Refusal {
     Unavailable(String),
 }
 
-impl Refusal {
+impl SetupError {
     /// Returns the exit code documented in `demo --help`.
     pub const fn exit_code(&self) -> u8 {
         match self {
-            Refusal::Usage(_) => 2,
-            Refusal::Unavailable(_) => 4,
+            SetupError::Usage(_) => 2,
+            SetupError::Unavailable(_) => 4,
         }
     }
 }
 
 /// The state of a run that is ready to start its load.
-pub struct Prepared {
-    pub options: Options,
+pub struct PreparedRun {
+    pub options: RunOptions,
     /// Run settings, for the report.
-    pub run: Run,
-    pub host: Host,
+    pub run: RunSettings,
+    pub host: HostInfo,
     /// Output directory.
     pub directory: PathBuf,
     /// The images to send.
-    pub pictures: Vec<Picture>,
+    pub pictures: Vec<InputImage>,
     /// Notes for the report.
     pub notes: Vec<String>,
     /// The progress bar and status lines.
@@ -63,9 +63,9 @@ pub struct Prepared {
     /// Tracks node states.
     pub observer: Arc<Observer>,
     /// The users and their images, with `--op share`.
-    pub share: Option<Arc<Share>>,
+    pub share: Option<Arc<ShareWorkload>>,
     /// Response statistics for the live page.
-    pub answers: Answers,
+    pub answers: ResponseStats,
     /// The live page, served until dropped.
     pub page: Option<LivePage>,
     /// The demo's local nodes, stopped on drop. `None` for an attached cluster.
@@ -75,68 +75,69 @@ pub struct Prepared {
 /// Prepares a run. Dropping the future stops everything it has started.
 ///
 /// # Errors
-/// Returns a [`Refusal`] or a system error.
-pub async fn prepare(options: Options) -> Result<Prepared> {
+/// Returns a [`SetupError`] or a system error.
+pub async fn prepare(options: RunOptions) -> Result<PreparedRun> {
     let arguments = &options.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
-    let host = host();
+    let host = host_info();
     let echo = if std::env::var_os("RUST_LOG").is_some() { Echo::On } else { Echo::Off };
-    let bar = if arguments.no_progress || echo == Echo::On { Bar::Hidden } else { Bar::Shown };
+    let bar = if arguments.no_progress || echo == Echo::On { BarVisibility::Hidden } else { BarVisibility::Shown };
     let progress = Progress::new(arguments.total(), bar);
-    let (pictures, notes) = load_or_make_pictures(&options).await?;
+    let (images, notes) = load_or_generate_images(&options).await?;
     for note in &notes {
-        progress.say(note);
+        progress.println(note);
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    let (own, settings, workers) = match &options.target {
-        Target::Own { nodes } => {
+    let (local_cluster, settings, workers) = match &options.target {
+        ClusterTarget::Own { nodes } => {
             let workers = (host.cores / usize::from(*nodes)).max(1);
             let random = options.failures == FailureMode::Random;
             let plan = ClusterPlan {
                 nodes: *nodes,
                 workers: workers as u32,
-                failures: FailureNumbers { random, ..FailureNumbers::default() },
+                failures: FailureConfig { random, ..FailureConfig::default() },
                 seed: options.seed,
                 run_id: run_id.clone(),
                 logs: directory.clone(),
                 echo,
             };
-            let own = OwnCluster::start(&plan).map_err(|error| Refusal::Unavailable(error.to_string()))?;
-            let settings = own.client_settings(options.seed);
-            (Some(SharedCluster::from(own)), settings, Some(workers))
+            let local_cluster =
+                LocalCluster::start(&plan).map_err(|error| SetupError::Unavailable(error.to_string()))?;
+            let settings = local_cluster.client_settings(options.seed);
+            (Some(SharedCluster::from(local_cluster)), settings, Some(workers))
         }
-        Target::Attached { addresses } => {
+        ClusterTarget::Attached { addresses } => {
             let nodes = addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
             let credentials = options.credentials.clone();
-            let given = ClientSettings { credentials, ..ClientSettings::new(nodes, options.seed) };
-            (None, add_other_nodes(given).await?, None)
+            let initial_settings = ClientSettings { credentials, ..ClientSettings::new(nodes, options.seed) };
+            (None, discover_nodes(initial_settings).await?, None)
         }
     };
     let run = run_settings(&options, run_id, &settings, workers);
-    terminal::print(&text::header(&Tool::this(), &host, &run));
+    terminal::print(&text::render_header(&ToolInfo::current(), &host, &run));
 
     let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
-    let answers = Answers::default();
+    let live_stats = ResponseStats::default();
     let observer = Arc::new(Observer::new(settings.clone()).context("cannot set up the client")?);
     let page = match arguments.no_page {
         true => None,
-        false => dashboard::open(settings, &answers, own.as_ref(), &observer, &progress),
+        false => dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress),
     };
-    let mut prepared = Prepared {
+    let mut prepared = PreparedRun {
         options,
         run,
         host,
         directory,
-        pictures,
+        pictures: images,
         notes,
         progress,
         cluster,
         observer,
         share: None,
-        answers,
+        answers: live_stats,
         page,
-        own,
+        own: local_cluster,
     };
     wait_until_ready(&mut prepared).await?;
     if prepared.options.arguments.op == WorkMix::Share {
@@ -146,31 +147,31 @@ pub async fn prepare(options: Options) -> Result<Prepared> {
 }
 
 /// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
-async fn load_or_make_pictures(options: &Options) -> Result<(Vec<Picture>, Vec<String>)> {
-    let (images, seed) = (options.arguments.images.clone(), options.seed);
+async fn load_or_generate_images(options: &RunOptions) -> Result<(Vec<InputImage>, Vec<String>)> {
+    let (image_dir, seed) = (options.arguments.images.clone(), options.seed);
     let mix = options.arguments.op;
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
-    let task = tokio::task::spawn_blocking(move || match images {
+    let task = tokio::task::spawn_blocking(move || match image_dir {
         Some(path) => {
-            let own = images::load(&path, matches!(mix, WorkMix::Label | WorkMix::Mix))?;
-            let is_enough = mix != WorkMix::Label || own.pictures.iter().any(|picture| picture.takes_label);
-            if is_enough { Ok((own.pictures, own.skipped)) } else { Err(PictureError::NoneToLabel { path }) }
+            let loaded = images::load(&path, matches!(mix, WorkMix::Label | WorkMix::Mix))?;
+            let is_usable = mix != WorkMix::Label || loaded.pictures.iter().any(|image| image.takes_label);
+            if is_usable { Ok((loaded.pictures, loaded.skipped)) } else { Err(InputImageError::NoneToLabel { path }) }
         }
-        None => images::make(seed).map(|made| (made, Vec::new())),
+        None => images::generate(seed).map(|generated| (generated, Vec::new())),
     });
-    let (pictures, skipped) =
-        task.await.context("the pictures were not made")?.map_err(|error| Refusal::Usage(error.to_string()))?;
+    let (images, skipped) =
+        task.await.context("the pictures were not made")?.map_err(|error| SetupError::Usage(error.to_string()))?;
     if skipped.is_empty() {
-        return Ok((pictures, Vec::new()));
+        return Ok((images, Vec::new()));
     }
     let names = skipped.iter().take(10).cloned().collect::<Vec<_>>().join(", ");
     let note = format!("{} files in --images are no pictures and were skipped: {names}", skipped.len());
-    Ok((pictures, vec![note]))
+    Ok((images, vec![note]))
 }
 
 /// Discovers the attached cluster's other nodes and adds them to the settings, so that the user needs to specify only
 /// one.
-async fn add_other_nodes(mut settings: ClientSettings) -> Result<ClientSettings> {
+async fn discover_nodes(mut settings: ClientSettings) -> Result<ClientSettings> {
     let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
     for report in cluster.status().await.into_iter().filter(|report| report.result.is_ok()) {
         if !settings.nodes.iter().any(|node| node.url == report.address) {
@@ -180,9 +181,14 @@ async fn add_other_nodes(mut settings: ClientSettings) -> Result<ClientSettings>
     Ok(settings)
 }
 
-fn run_settings(options: &Options, id: String, settings: &ClientSettings, workers_per_node: Option<usize>) -> Run {
+fn run_settings(
+    options: &RunOptions,
+    id: String,
+    settings: &ClientSettings,
+    workers_per_node: Option<usize>,
+) -> RunSettings {
     let arguments = &options.arguments;
-    Run {
+    RunSettings {
         id,
         started_unix_ms: 0,
         seed: options.seed,
@@ -190,34 +196,34 @@ fn run_settings(options: &Options, id: String, settings: &ClientSettings, worker
         rate: arguments.rate,
         clients: arguments.clients,
         requests_each: arguments.requests,
-        operation: name_of(&arguments.op),
-        failures: name_of(&options.failures),
+        operation: value_name(&arguments.op),
+        failures: value_name(&options.failures),
         verify: arguments.verify.to_string(),
         nodes: settings.nodes.len(),
         workers_per_node,
         attached: match options.target {
-            Target::Own { .. } => Vec::new(),
-            Target::Attached { .. } => settings.nodes.iter().map(|node| node.url.clone()).collect(),
+            ClusterTarget::Own { .. } => Vec::new(),
+            ClusterTarget::Attached { .. } => settings.nodes.iter().map(|node| node.url.clone()).collect(),
         },
         partial: false,
     }
 }
 
-fn name_of(value: &impl clap::ValueEnum) -> String {
+fn value_name(value: &impl clap::ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 /// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough.
-async fn wait_until_ready(prepared: &mut Prepared) -> Result<()> {
-    let Prepared { run, directory, progress, observer, own, .. } = prepared;
-    let began = unix_millis();
-    progress.say(&format!("waiting for {} and their election", text::plural(run.nodes as u64, "node")));
+async fn wait_until_ready(prepared: &mut PreparedRun) -> Result<()> {
+    let PreparedRun { run, directory, progress, observer, own, .. } = prepared;
+    let start_unix_ms = unix_millis();
+    progress.println(&format!("waiting for {} and their election", text::format_count(run.nodes as u64, "node")));
     let expected = if own.is_some() { run.nodes } else { 1 };
-    let settled = observer.until_settled(expected, |events| {
+    let settled = observer.wait_until_settled(expected, |events| {
         // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `narrate` print
         // "before the load".
-        let new = events.iter().filter(|event| event.at_unix_ms >= began);
-        new.filter_map(|event| narrate(event, u64::MAX)).for_each(|text| progress.say(&text));
+        let recent = events.iter().filter(|event| event.at_unix_ms >= start_unix_ms);
+        recent.filter_map(|event| format_event(event, u64::MAX)).for_each(|text| progress.println(&text));
         own.as_ref().map_or(Ok(()), |own| own.lock().check())
     });
     let Err(error) = settled.await else { return Ok(()) };
@@ -226,19 +232,19 @@ async fn wait_until_ready(prepared: &mut Prepared) -> Result<()> {
         (ClusterError::NotReady(_), None) => "; start them with `cloud-node up`, or leave --attach away".to_owned(),
         _ => String::new(),
     };
-    Err(Refusal::Unavailable(format!("{error}{hint}")).into())
+    Err(SetupError::Unavailable(format!("{error}{hint}")).into())
 }
 
 /// Registers a user for each client, for `--op share`.
-async fn register_users(prepared: &Prepared) -> Result<Share> {
-    let Prepared { options, run, pictures, cluster, progress, .. } = prepared;
+async fn register_users(prepared: &PreparedRun) -> Result<ShareWorkload> {
+    let PreparedRun { options, run, pictures, cluster, progress, .. } = prepared;
     let plan = SharePlan { seed: options.seed, clients: run.clients, requests_each: run.requests_each };
-    let share = Share::begin(plan, cluster.clone(), pictures.clone(), &run.id).await?;
-    progress.say(&format!(
+    let share = ShareWorkload::setup(plan, cluster.clone(), pictures.clone(), &run.id).await?;
+    progress.println(&format!(
         "{} registered; {} of them lock {}",
-        text::plural(run.clients.into(), "user"),
+        text::format_count(run.clients.into(), "user"),
         plan.owners(),
-        text::plural(plan.images().into(), "image")
+        text::format_count(plan.images().into(), "image")
     ));
     Ok(share)
 }

@@ -13,29 +13,29 @@ use image_cloud_base::id::NodeId;
 use image_cloud_client::PlacedBy;
 use serde::Serialize;
 
-use crate::record::{Outcome, Record};
+use crate::record::{RequestOutcome, RequestRecord};
 
 /// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
-const LONGEST_MICROS: u64 = 3_600_000_000;
+const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// A latency histogram with an exact minimum, mean and maximum.
 #[derive(Clone, Debug)]
-pub struct Distribution {
+pub struct LatencyDistribution {
     histogram: Histogram<u64>,
     sum_micros: u128,
     min_micros: u64,
     max_micros: u64,
 }
 
-impl Default for Distribution {
+impl Default for LatencyDistribution {
     fn default() -> Self {
-        let histogram = Histogram::new_with_bounds(1, LONGEST_MICROS, 3)
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
             .expect("1 µs to 1 h at three digits are bounds that the library takes");
-        Distribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
     }
 }
 
-impl Distribution {
+impl LatencyDistribution {
     pub fn record(&mut self, latency: Duration) {
         let micros = latency.as_micros() as u64;
         self.histogram.saturating_record(micros);
@@ -68,21 +68,21 @@ impl Distribution {
     /// Returns the summary statistics, or `None` if there are no samples.
     pub fn summary(&self) -> Option<LatencyMs> {
         let count = self.count();
-        let percentile = |per_100_000| self.percentile_micros(per_100_000).map(millis);
+        let percentile = |per_100_000| self.percentile_micros(per_100_000).map(micros_to_millis);
         Some(LatencyMs {
-            min: millis(self.min_micros),
+            min: micros_to_millis(self.min_micros),
             mean: if count == 0 { return None } else { self.sum_micros as f64 / count as f64 / 1000.0 },
             p50: percentile(50_000)?,
             p90: percentile(90_000)?,
             p95: percentile(95_000)?,
             p99: percentile(99_000)?,
             p999: percentile(99_900)?,
-            max: millis(self.max_micros),
+            max: micros_to_millis(self.max_micros),
         })
     }
 }
 
-fn millis(micros: u64) -> f64 {
+fn micros_to_millis(micros: u64) -> f64 {
     micros as f64 / 1000.0
 }
 
@@ -112,21 +112,21 @@ pub struct LatencyMs {
 
 /// Latency statistics and their sample count.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Latencies {
+pub struct LatencySummary {
     pub count: u64,
     /// `None` if there are no samples.
     pub latency_ms: Option<LatencyMs>,
 }
 
-impl From<&Distribution> for Latencies {
-    fn from(distribution: &Distribution) -> Self {
-        Latencies { count: distribution.count(), latency_ms: distribution.summary() }
+impl From<&LatencyDistribution> for LatencySummary {
+    fn from(distribution: &LatencyDistribution) -> Self {
+        LatencySummary { count: distribution.count(), latency_ms: distribution.summary() }
     }
 }
 
 /// Counts of job placement decisions, by decision maker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Decisions {
+pub struct PlacementCounts {
     pub total: u64,
     /// Placements made by the coordinator.
     pub by_coordinator: u64,
@@ -135,7 +135,7 @@ pub struct Decisions {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Second {
+pub struct TimelineBucket {
     /// Start of this one-second bucket, in seconds since the load started.
     pub t: u64,
     pub completed: u64,
@@ -164,20 +164,20 @@ pub struct Statistics {
     /// Time from the first request's scheduled send to the last result.
     pub duration: Duration,
     /// Latency of successful requests, measured from the scheduled send time.
-    pub all: Distribution,
+    pub all: LatencyDistribution,
     /// Service time of successful requests, measured from the actual send time. Equals `all` in a closed loop.
-    pub service: Distribution,
+    pub service: LatencyDistribution,
     /// Time to failure for failed requests.
-    pub failed: Distribution,
+    pub failed: LatencyDistribution,
     /// Latency of successful requests, per operation.
-    pub by_operation: BTreeMap<&'static str, Distribution>,
+    pub by_operation: BTreeMap<&'static str, LatencyDistribution>,
     /// Latency of successful requests, per node.
-    pub by_node: BTreeMap<NodeId, Distribution>,
+    pub by_node: BTreeMap<NodeId, LatencyDistribution>,
     /// Number of failed requests by reason.
     pub failures: BTreeMap<String, u64>,
     /// Human-readable descriptions of the first few failures.
     pub failure_examples: Vec<String>,
-    pub decisions: Decisions,
+    pub decisions: PlacementCounts,
     /// Total attempts across all requests.
     pub attempts: u64,
     /// Number of failed attempts by reason.
@@ -189,13 +189,13 @@ pub struct Statistics {
     /// Successful request count and response bytes, per image.
     pub by_picture: BTreeMap<usize, (u64, u64)>,
     /// Per-second timeline.
-    pub seconds: Vec<Second>,
+    pub seconds: Vec<TimelineBucket>,
 }
 
 impl Statistics {
-    const EXAMPLES: usize = 5;
+    const MAX_FAILURE_EXAMPLES: usize = 5;
 
-    pub fn of(records: &[Record]) -> Statistics {
+    pub fn from_records(records: &[RequestRecord]) -> Statistics {
         let mut statistics = Statistics::default();
         for record in records {
             statistics.add(record);
@@ -203,11 +203,11 @@ impl Statistics {
         let first = records.iter().map(|record| record.intended).min().unwrap_or_default();
         let last = records.iter().map(|record| record.finished).max().unwrap_or_default();
         statistics.duration = last.saturating_sub(first);
-        statistics.seconds = seconds(records);
+        statistics.seconds = build_timeline(records);
         statistics
     }
 
-    fn add(&mut self, record: &Record) {
+    fn add(&mut self, record: &RequestRecord) {
         self.requests += 1;
         for attempt in &record.attempts {
             self.attempts += 1;
@@ -225,14 +225,14 @@ impl Statistics {
         if let Some(reason) = record.failure() {
             *self.failures.entry(reason.to_owned()).or_default() += 1;
             self.failed.record(record.latency());
-            if self.failure_examples.len() < Self::EXAMPLES
-                && let Some(example) = example(record)
+            if self.failure_examples.len() < Self::MAX_FAILURE_EXAMPLES
+                && let Some(example) = describe_failure(record)
             {
                 self.failure_examples.push(example);
             }
         }
         match &record.outcome {
-            Outcome::Answered { node, bytes_out, .. } => {
+            RequestOutcome::Answered { node, bytes_out, .. } => {
                 self.successful += 1;
                 self.all.record(record.latency());
                 self.service.record(record.service_time());
@@ -241,13 +241,13 @@ impl Statistics {
                 self.bytes_in += record.bytes_in;
                 self.bytes_out += bytes_out;
                 if record.kind.is_job() {
-                    let picture = self.by_picture.entry(record.picture).or_default();
-                    *picture = (picture.0 + 1, picture.1 + bytes_out);
+                    let totals = self.by_picture.entry(record.picture).or_default();
+                    *totals = (totals.0 + 1, totals.1 + bytes_out);
                 }
             }
-            Outcome::Wrong { .. } => self.wrong += 1,
-            Outcome::NotSent => self.not_sent += 1,
-            Outcome::Failed { .. } => {}
+            RequestOutcome::Wrong { .. } => self.wrong += 1,
+            RequestOutcome::NotSent => self.not_sent += 1,
+            RequestOutcome::Failed { .. } => {}
         }
     }
 
@@ -265,29 +265,30 @@ impl Statistics {
     /// served them all.
     pub fn balance(&self, nodes: usize) -> Option<f64> {
         let counts: Vec<f64> = self.by_node.values().map(|latencies| latencies.count() as f64).collect();
-        let squares: f64 = counts.iter().map(|count| count * count).sum();
+        let sum_of_squares: f64 = counts.iter().map(|count| count * count).sum();
         let sum: f64 = counts.iter().sum();
-        (squares > 0.0 && nodes > 0).then(|| sum * sum / (nodes as f64 * squares))
+        (sum_of_squares > 0.0 && nodes > 0).then(|| sum * sum / (nodes as f64 * sum_of_squares))
     }
 }
 
-fn example(record: &Record) -> Option<String> {
+fn describe_failure(record: &RequestRecord) -> Option<String> {
     let number = record.index + 1;
     match &record.outcome {
-        Outcome::Wrong { node, why } => Some(format!("request {number}: node {node} answered wrongly: {why}")),
-        Outcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
-        Outcome::Answered { .. } | Outcome::NotSent => None,
+        RequestOutcome::Wrong { node, why } => Some(format!("request {number}: node {node} answered wrongly: {why}")),
+        RequestOutcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
+        RequestOutcome::Answered { .. } | RequestOutcome::NotSent => None,
     }
 }
 
-fn seconds(records: &[Record]) -> Vec<Second> {
+fn build_timeline(records: &[RequestRecord]) -> Vec<TimelineBucket> {
     let last = records.iter().map(|record| record.finished.as_secs()).max();
     let Some(last) = last else { return Vec::new() };
-    let mut seconds: Vec<Second> = (0..=last).map(|t| Second { t, ..Second::default() }).collect();
+    let mut seconds: Vec<TimelineBucket> =
+        (0..=last).map(|t| TimelineBucket { t, ..TimelineBucket::default() }).collect();
     let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); seconds.len()];
     for record in records {
         let slot = record.finished.as_secs() as usize;
-        match record.answered_by() {
+        match record.successful_node() {
             Some(node) => {
                 seconds[slot].completed += 1;
                 *seconds[slot].by_node.entry(node).or_default() += 1;
@@ -298,11 +299,11 @@ fn seconds(records: &[Record]) -> Vec<Second> {
     }
     for (second, mut sorted) in seconds.iter_mut().zip(latencies) {
         sorted.sort_unstable();
-        let at = |per_cent: usize| {
-            let rank = (sorted.len() * per_cent).div_ceil(100).max(1);
-            sorted.get(rank - 1).map(|micros| millis(*micros))
+        let percentile = |percent: usize| {
+            let rank = (sorted.len() * percent).div_ceil(100).max(1);
+            sorted.get(rank - 1).map(|micros| micros_to_millis(*micros))
         };
-        (second.p50, second.p99, second.max) = (at(50), at(99), at(100));
+        (second.p50, second.p99, second.max) = (percentile(50), percentile(99), percentile(100));
     }
     seconds
 }
@@ -313,14 +314,15 @@ mod tests {
     use crate::fixture;
 
     fn percentiles_of(count: u64) -> [u64; 6] {
-        let mut distribution = Distribution::default();
+        let mut distribution = LatencyDistribution::default();
         // Record in descending order, because the order must not matter.
         (1..=count).rev().for_each(|micros| distribution.record(Duration::from_micros(micros)));
-        [50_000, 90_000, 95_000, 99_000, 99_900, 100_000].map(|share| distribution.percentile_micros(share).unwrap())
+        [50_000, 90_000, 95_000, 99_000, 99_900, 100_000]
+            .map(|quantile| distribution.percentile_micros(quantile).unwrap())
     }
 
     #[test]
-    fn percentiles_are_the_nearest_rank_on_1_2_20_and_100_samples() {
+    fn percentiles_use_nearest_rank() {
         // The n-th sample is n µs, so a percentile is its own rank: p50, p90, p95, p99, p99.9, max.
         assert_eq!(percentiles_of(1), [1, 1, 1, 1, 1, 1]);
         assert_eq!(percentiles_of(2), [1, 2, 2, 2, 2, 2]);
@@ -330,14 +332,14 @@ mod tests {
 
     #[test]
     fn latency_is_none_without_samples() {
-        assert_eq!(Distribution::default().summary(), None);
-        let metrics = Statistics::of(&[]).metrics();
+        assert_eq!(LatencyDistribution::default().summary(), None);
+        let metrics = Statistics::from_records(&[]).metrics();
         assert_eq!(metrics, Metrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None });
     }
 
     #[test]
-    fn percentiles_are_within_a_thousandth_and_the_maximum_is_exact() {
-        let mut distribution = Distribution::default();
+    fn percentiles_have_three_significant_digits_and_max_is_exact() {
+        let mut distribution = LatencyDistribution::default();
         for millis in [100u64, 200, 7_654_321] {
             distribution.record(Duration::from_millis(millis));
         }
@@ -347,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn only_right_answers_count_as_success_and_throughput() {
+    fn only_correct_responses_count_toward_success_rate_and_throughput() {
         let records = [
-            fixture::answered(0, 1, 0, 500),
-            fixture::answered(1, 2, 0, 1000),
-            fixture::failed(2, "timeout", 0, 2000),
-            fixture::wrong(3, 1, 0, 700),
+            fixture::success_record(0, 1, 0, 500),
+            fixture::success_record(1, 2, 0, 1000),
+            fixture::failed_record(2, "timeout", 0, 2000),
+            fixture::corrupt_record(3, 1, 0, 700),
         ];
-        let statistics = Statistics::of(&records);
+        let statistics = Statistics::from_records(&records);
         let metrics = statistics.metrics();
         assert_eq!((metrics.success_rate, metrics.requests_per_sec), (0.5, 1.0));
         assert_eq!(metrics.latency_ms.unwrap().max, 1000.0);
@@ -364,29 +366,29 @@ mod tests {
     }
 
     #[test]
-    fn in_the_open_model_latency_counts_from_the_intended_send() {
-        let mut record = fixture::answered(0, 1, 900, 1000);
+    fn open_loop_latency_is_measured_from_scheduled_send_time() {
+        let mut record = fixture::success_record(0, 1, 900, 1000);
         record.intended = Duration::from_millis(100);
-        let statistics = Statistics::of(&[record]);
+        let statistics = Statistics::from_records(&[record]);
         assert_eq!(statistics.all.summary().unwrap().max, 900.0);
         assert_eq!(statistics.service.summary().unwrap().max, 100.0);
     }
 
     #[test]
-    fn attempts_with_a_node_count_as_decisions_and_failed_ones_by_reason() {
-        let mut record = fixture::answered(0, 2, 0, 300);
+    fn attempts_are_counted_as_placements_and_retries() {
+        let mut record = fixture::success_record(0, 2, 0, 300);
         record.attempts.insert(0, fixture::attempt(Some(1), PlacedBy::Client, Some("timeout")));
         record.attempts.insert(0, fixture::attempt(None, PlacedBy::Client, Some("no_node")));
-        let statistics = Statistics::of(&[record]);
-        assert_eq!(statistics.decisions, Decisions { total: 2, by_coordinator: 1, by_clients: 1 });
+        let statistics = Statistics::from_records(&[record]);
+        assert_eq!(statistics.decisions, PlacementCounts { total: 2, by_coordinator: 1, by_clients: 1 });
         assert_eq!(statistics.attempts, 3);
         assert_eq!(statistics.retries, [("no_node".to_owned(), 1), ("timeout".to_owned(), 1)].into());
     }
 
     #[test]
-    fn the_timeline_includes_seconds_without_an_answer() {
-        let records = [fixture::answered(0, 1, 0, 500), fixture::answered(1, 2, 2000, 2400)];
-        let seconds = Statistics::of(&records).seconds;
+    fn timeline_includes_seconds_without_responses() {
+        let records = [fixture::success_record(0, 1, 0, 500), fixture::success_record(1, 2, 2000, 2400)];
+        let seconds = Statistics::from_records(&records).seconds;
         assert_eq!(
             seconds.iter().map(|second| (second.t, second.completed)).collect::<Vec<_>>(),
             [(0, 1), (1, 0), (2, 1)]
@@ -395,9 +397,13 @@ mod tests {
     }
 
     #[test]
-    fn balance_is_one_for_equal_shares_and_a_third_if_one_of_three_nodes_answers_all() {
-        let records = [fixture::answered(0, 1, 0, 1), fixture::answered(1, 2, 0, 1), fixture::answered(2, 3, 0, 1)];
-        assert_eq!(Statistics::of(&records).balance(3), Some(1.0));
-        assert_eq!(Statistics::of(&records[..1]).balance(3), Some(1.0 / 3.0));
+    fn balance_ranges_from_one_over_n_to_one() {
+        let records = [
+            fixture::success_record(0, 1, 0, 1),
+            fixture::success_record(1, 2, 0, 1),
+            fixture::success_record(2, 3, 0, 1),
+        ];
+        assert_eq!(Statistics::from_records(&records).balance(3), Some(1.0));
+        assert_eq!(Statistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));
     }
 }

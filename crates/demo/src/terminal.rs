@@ -6,7 +6,7 @@ use image_cloud_base::terminal::terminal_width;
 
 /// Whether to emit ANSI color escape sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Colour {
+pub enum ColorMode {
     /// Colored output, for terminals.
     On,
     /// Plain output, for files and pipes.
@@ -25,8 +25,8 @@ pub enum Style {
 }
 
 /// Applies `style` to `text` if color is enabled.
-pub fn paint(text: &str, style: Style, colour: Colour) -> String {
-    if colour == Colour::Off {
+pub fn paint(text: &str, style: Style, color: ColorMode) -> String {
+    if color == ColorMode::Off {
         return text.to_owned();
     }
     let code = match style {
@@ -38,7 +38,7 @@ pub fn paint(text: &str, style: Style, colour: Colour) -> String {
 }
 
 /// Returns `true` if stdout is a terminal.
-pub fn is_watched() -> bool {
+pub fn is_terminal() -> bool {
     std::io::stdout().is_terminal()
 }
 
@@ -48,9 +48,9 @@ pub fn columns() -> usize {
 }
 
 /// Enables color if stdout is a terminal, unless `NO_COLOR` is set.
-pub fn colour() -> Colour {
-    let is_wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    if is_watched() && is_wanted { Colour::On } else { Colour::Off }
+pub fn detect_color_mode() -> ColorMode {
+    let is_allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    if is_terminal() && is_allowed { ColorMode::On } else { ColorMode::Off }
 }
 
 /// Writes `text` to stdout and flushes. Returns `false` if stdout is closed, which does not fail the run.

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 
 use crate::statistics::Metrics;
 
@@ -15,12 +15,12 @@ pub enum Metric {
     SuccessRate,
     /// Correct responses per second.
     RequestsPerSecond,
-    Latency(LatencyFigure),
+    Latency(LatencyStatistic),
 }
 
 /// A field of `latency_ms` in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LatencyFigure {
+pub enum LatencyStatistic {
     Min,
     Mean,
     P50,
@@ -56,21 +56,21 @@ impl Threshold {
         match self.metric {
             Metric::SuccessRate => Some(metrics.success_rate),
             Metric::RequestsPerSecond => Some(metrics.requests_per_sec),
-            Metric::Latency(figure) => metrics.latency_ms.as_ref().map(|latency| match figure {
-                LatencyFigure::Min => latency.min,
-                LatencyFigure::Mean => latency.mean,
-                LatencyFigure::P50 => latency.p50,
-                LatencyFigure::P90 => latency.p90,
-                LatencyFigure::P95 => latency.p95,
-                LatencyFigure::P99 => latency.p99,
-                LatencyFigure::P999 => latency.p999,
-                LatencyFigure::Max => latency.max,
+            Metric::Latency(statistic) => metrics.latency_ms.as_ref().map(|latency| match statistic {
+                LatencyStatistic::Min => latency.min,
+                LatencyStatistic::Mean => latency.mean,
+                LatencyStatistic::P50 => latency.p50,
+                LatencyStatistic::P90 => latency.p90,
+                LatencyStatistic::P95 => latency.p95,
+                LatencyStatistic::P99 => latency.p99,
+                LatencyStatistic::P999 => latency.p999,
+                LatencyStatistic::Max => latency.max,
             }),
         }
     }
 
     /// Returns `true` if the run met the threshold. A latency threshold fails if there are no samples.
-    pub fn is_kept(&self, metrics: &Metrics) -> bool {
+    pub fn is_met(&self, metrics: &Metrics) -> bool {
         self.value(metrics).is_some_and(|value| match self.comparison {
             Comparison::Less => value < self.limit,
             Comparison::LessOrEqual => value <= self.limit,
@@ -103,24 +103,24 @@ impl FromStr for Threshold {
         } else {
             (Comparison::Greater, &rest[1..])
         };
-        let metric = metric(name.trim())?;
-        let limit = limit_of(metric, limit.trim())?;
+        let metric = parse_metric(name.trim())?;
+        let limit = parse_limit(metric, limit.trim())?;
         Ok(Threshold { expression: text.trim().to_owned(), metric, comparison, limit })
     }
 }
 
-fn metric(name: &str) -> Result<Metric, String> {
+fn parse_metric(name: &str) -> Result<Metric, String> {
     Ok(match name {
         "success_rate" => Metric::SuccessRate,
         "requests_per_sec" => Metric::RequestsPerSecond,
-        "min" => Metric::Latency(LatencyFigure::Min),
-        "mean" => Metric::Latency(LatencyFigure::Mean),
-        "p50" => Metric::Latency(LatencyFigure::P50),
-        "p90" => Metric::Latency(LatencyFigure::P90),
-        "p95" => Metric::Latency(LatencyFigure::P95),
-        "p99" => Metric::Latency(LatencyFigure::P99),
-        "p999" => Metric::Latency(LatencyFigure::P999),
-        "max" => Metric::Latency(LatencyFigure::Max),
+        "min" => Metric::Latency(LatencyStatistic::Min),
+        "mean" => Metric::Latency(LatencyStatistic::Mean),
+        "p50" => Metric::Latency(LatencyStatistic::P50),
+        "p90" => Metric::Latency(LatencyStatistic::P90),
+        "p95" => Metric::Latency(LatencyStatistic::P95),
+        "p99" => Metric::Latency(LatencyStatistic::P99),
+        "p999" => Metric::Latency(LatencyStatistic::P999),
+        "max" => Metric::Latency(LatencyStatistic::Max),
         _ => {
             return Err(format!(
                 "\"{name}\" is not a metric: use success_rate, requests_per_sec, min, mean, p50, p90, p95, p99, p999 or max"
@@ -129,8 +129,8 @@ fn metric(name: &str) -> Result<Metric, String> {
     })
 }
 
-fn limit_of(metric: Metric, text: &str) -> Result<f64, String> {
-    let number = |digits: &str| {
+fn parse_limit(metric: Metric, text: &str) -> Result<f64, String> {
+    let parse_number = |digits: &str| {
         digits
             .trim()
             .parse::<f64>()
@@ -140,19 +140,19 @@ fn limit_of(metric: Metric, text: &str) -> Result<f64, String> {
     };
     match metric {
         Metric::SuccessRate => {
-            let share = match text.strip_suffix('%') {
-                Some(percent) => number(percent)? / 100.0,
-                None => number(text)?,
+            let ratio = match text.strip_suffix('%') {
+                Some(percent) => parse_number(percent)? / 100.0,
+                None => parse_number(text)?,
             };
-            if share > 1.0 {
+            if ratio > 1.0 {
                 return Err(format!(
                     "success_rate goes from 0 to 1, so \"{text}\" cannot be its limit; for per cent write 99%"
                 ));
             }
-            Ok(share)
+            Ok(ratio)
         }
-        Metric::RequestsPerSecond => number(text),
-        Metric::Latency(_) => Ok(duration(text)?.as_secs_f64() * 1000.0),
+        Metric::RequestsPerSecond => parse_number(text),
+        Metric::Latency(_) => Ok(parse_duration(text)?.as_secs_f64() * 1000.0),
     }
 }
 
@@ -163,16 +163,16 @@ mod tests {
 
     #[test]
     fn thresholds_parse_with_every_comparison_and_unit() {
-        let table = [
-            ("p95<250ms", Metric::Latency(LatencyFigure::P95), Comparison::Less, 250.0),
-            ("p999 <= 1.5s", Metric::Latency(LatencyFigure::P999), Comparison::LessOrEqual, 1500.0),
-            ("max<2s", Metric::Latency(LatencyFigure::Max), Comparison::Less, 2000.0),
-            ("min>0ms", Metric::Latency(LatencyFigure::Min), Comparison::Greater, 0.0),
+        let cases = [
+            ("p95<250ms", Metric::Latency(LatencyStatistic::P95), Comparison::Less, 250.0),
+            ("p999 <= 1.5s", Metric::Latency(LatencyStatistic::P999), Comparison::LessOrEqual, 1500.0),
+            ("max<2s", Metric::Latency(LatencyStatistic::Max), Comparison::Less, 2000.0),
+            ("min>0ms", Metric::Latency(LatencyStatistic::Min), Comparison::Greater, 0.0),
             ("success_rate>=1", Metric::SuccessRate, Comparison::GreaterOrEqual, 1.0),
             ("success_rate >= 99.5%", Metric::SuccessRate, Comparison::GreaterOrEqual, 0.995),
             ("requests_per_sec>300", Metric::RequestsPerSecond, Comparison::Greater, 300.0),
         ];
-        for (text, metric, comparison, limit) in table {
+        for (text, metric, comparison, limit) in cases {
             let threshold: Threshold = text.parse().unwrap();
             assert_eq!((threshold.metric, threshold.comparison), (metric, comparison), "{text}");
             assert!((threshold.limit - limit).abs() < 1e-9, "{text}: {}", threshold.limit);
@@ -180,8 +180,8 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_an_invalid_threshold_gives_the_reason() {
-        let table = [
+    fn invalid_threshold_error_gives_reason() {
+        let cases = [
             ("p95", "compares nothing"),
             ("p95<250", "not a duration"),
             ("p95<fast", "not a duration"),
@@ -192,22 +192,22 @@ mod tests {
             ("requests_per_sec>-1", "not a limit"),
             ("requests_per_sec>NaN", "not a limit"),
         ];
-        for (text, reason) in table {
+        for (text, reason) in cases {
             let error = text.parse::<Threshold>().unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }
 
     #[test]
-    fn a_value_at_the_limit_follows_the_comparison_and_no_samples_miss_the_limit() {
+    fn boundary_value_respects_operator_and_missing_samples_fail() {
         let latency =
             LatencyMs { min: 1.0, mean: 2.0, p50: 2.0, p90: 3.0, p95: 250.0, p99: 300.0, p999: 301.0, max: 302.0 };
         let metrics = Metrics { success_rate: 1.0, requests_per_sec: 10.0, latency_ms: Some(latency) };
-        let kept = |text: &str, metrics: &Metrics| text.parse::<Threshold>().unwrap().is_kept(metrics);
-        assert!(kept("p95<=250ms", &metrics));
-        assert!(!kept("p95<250ms", &metrics));
-        assert!(kept("success_rate>=100%", &metrics));
+        let passes = |text: &str, metrics: &Metrics| text.parse::<Threshold>().unwrap().is_met(metrics);
+        assert!(passes("p95<=250ms", &metrics));
+        assert!(!passes("p95<250ms", &metrics));
+        assert!(passes("success_rate>=100%", &metrics));
         let empty = Metrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None };
-        assert!(!kept("p95<250ms", &empty));
+        assert!(!passes("p95<250ms", &empty));
     }
 }

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::time::now;
-use image_cloud_client::Work;
-use image_cloud_image::{DataKey, Limits, unseal_with};
+use image_cloud_client::JobSpec;
+use image_cloud_image::{DataKey, Limits, unseal_with_data_key};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::images::Picture;
+use crate::images::InputImage;
 
 /// Selects the responses to verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verify {
+pub enum VerifyMode {
     /// Every response.
     All,
     /// No responses.
@@ -29,80 +29,80 @@ pub enum Verify {
     Sample(u64),
 }
 
-impl Verify {
+impl VerifyMode {
     /// Returns `true` if the response to request `index`, out of `total` requests, should be verified.
     pub fn includes(self, index: u64, total: u64) -> bool {
         match self {
-            Verify::All => true,
-            Verify::None => false,
-            Verify::Sample(wanted) if wanted >= total => true,
-            // True whenever `index * wanted / total` increments, which happens exactly `wanted` times at even
+            VerifyMode::All => true,
+            VerifyMode::None => false,
+            VerifyMode::Sample(sample_size) if sample_size >= total => true,
+            // True whenever `index * wanted / total` increments, which happens exactly `sample_size` times at even
             // intervals.
-            Verify::Sample(wanted) => {
-                let steps = |number: u64| u128::from(number) * u128::from(wanted) / u128::from(total);
-                steps(index + 1) > steps(index)
+            VerifyMode::Sample(sample_size) => {
+                let sampled_before = |number: u64| u128::from(number) * u128::from(sample_size) / u128::from(total);
+                sampled_before(index + 1) > sampled_before(index)
             }
         }
     }
 }
 
-impl std::str::FromStr for Verify {
+impl std::str::FromStr for VerifyMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "all" => Ok(Verify::All),
-            "none" | "0" => Ok(Verify::None),
+            "all" => Ok(VerifyMode::All),
+            "none" | "0" => Ok(VerifyMode::None),
             number => number
                 .parse()
-                .map(Verify::Sample)
+                .map(VerifyMode::Sample)
                 .map_err(|_| format!("\"{text}\" is not all, none or a number of answers to check")),
         }
     }
 }
 
-impl std::fmt::Display for Verify {
+impl std::fmt::Display for VerifyMode {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Verify::All => formatter.pad("all"),
-            Verify::None => formatter.pad("none"),
-            Verify::Sample(count) => formatter.pad(&count.to_string()),
+            VerifyMode::All => formatter.pad("all"),
+            VerifyMode::None => formatter.pad("none"),
+            VerifyMode::Sample(count) => formatter.pad(&count.to_string()),
         }
     }
 }
 
 /// Memory budget for queued responses, in KiB. A larger response waits until the queue is empty.
-const QUEUE_KIB: u32 = 256 * 1024;
+const MAX_QUEUE_KIB: u32 = 256 * 1024;
 /// Maximum number of queued responses.
-const QUEUE_LENGTH: usize = 256;
+const MAX_QUEUE_LENGTH: usize = 256;
 
 /// Verifies that responses are correct.
-pub trait Checker: Send + Sync + 'static {
+pub trait ResponseChecker: Send + Sync + 'static {
     /// Verifies the response to one job.
     ///
     /// # Errors
     /// Returns a one-line reason if the response is incorrect.
-    fn check(&self, work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String>;
+    fn check(&self, work: &JobSpec, image: &InputImage, response: &[u8]) -> Result<(), String>;
 
     /// Verifies that a released key unseals the image and yields the original.
     ///
     /// # Errors
     /// Returns a one-line reason if unsealing fails or the result differs from the original.
-    fn opens(&self, key: &DataKey, picture: &Picture, sealed: &[u8]) -> Result<(), String> {
-        let opened = unseal_with(sealed, key, &Limits::default());
-        same_bytes(&opened.map_err(|error| format!("the key does not open the picture: {error}"))?, &picture.bytes)
+    fn opens(&self, key: &DataKey, image: &InputImage, sealed: &[u8]) -> Result<(), String> {
+        let unsealed = unseal_with_data_key(sealed, key, &Limits::default());
+        compare_bytes(&unsealed.map_err(|error| format!("the key does not open the picture: {error}"))?, &image.bytes)
     }
 }
 
 /// A response awaiting verification.
 #[derive(Debug)]
-pub struct Check {
+pub struct VerificationJob {
     /// Request index.
     pub index: u64,
     /// The requested operation.
-    pub work: Work,
+    pub work: JobSpec,
     /// The input image.
-    pub picture: Picture,
+    pub picture: InputImage,
     pub answer: Bytes,
     /// The key released to a recipient, if any, which is then used to unseal the image.
     pub key: Option<DataKey>,
@@ -110,7 +110,7 @@ pub struct Check {
 
 /// Aggregated verification results.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub struct VerificationResults {
     /// Number of responses verified.
     pub checked: u64,
     /// Request index and reason for each incorrect response.
@@ -119,90 +119,96 @@ pub struct Findings {
     pub work: Duration,
 }
 
-type Queued = (Check, OwnedSemaphorePermit);
+type QueuedJob = (VerificationJob, OwnedSemaphorePermit);
 
 /// A handle for submitting responses to the workers. Clones share one queue.
 #[derive(Clone, Debug)]
-pub struct Queue {
-    sender: mpsc::Sender<Queued>,
-    memory: Arc<Semaphore>,
+pub struct VerificationQueue {
+    sender: mpsc::Sender<QueuedJob>,
+    memory_budget: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
-pub struct Workers {
-    threads: Vec<JoinHandle<Findings>>,
+pub struct VerificationWorkers {
+    threads: Vec<JoinHandle<VerificationResults>>,
 }
 
 /// Spawns `count` worker threads.
 ///
 /// # Errors
 /// Fails if a thread cannot be spawned.
-pub fn start(checker: Arc<dyn Checker>, count: usize) -> std::io::Result<(Queue, Workers)> {
-    let (sender, receiver) = mpsc::channel::<Queued>(QUEUE_LENGTH);
+pub fn spawn_workers(
+    checker: Arc<dyn ResponseChecker>,
+    count: usize,
+) -> std::io::Result<(VerificationQueue, VerificationWorkers)> {
+    let (sender, receiver) = mpsc::channel::<QueuedJob>(MAX_QUEUE_LENGTH);
     let receiver = Arc::new(Mutex::new(receiver));
     let threads = (0..count)
         .map(|number| {
             let (checker, receiver) = (checker.clone(), receiver.clone());
             std::thread::Builder::new()
                 .name(format!("check-{}", number + 1))
-                .spawn(move || check_all(checker.as_ref(), &receiver))
+                .spawn(move || run_worker(checker.as_ref(), &receiver))
         })
         .collect::<Result<_, _>>()?;
-    Ok((Queue { sender, memory: Arc::new(Semaphore::new(QUEUE_KIB as usize)) }, Workers { threads }))
+    Ok((
+        VerificationQueue { sender, memory_budget: Arc::new(Semaphore::new(MAX_QUEUE_KIB as usize)) },
+        VerificationWorkers { threads },
+    ))
 }
 
-fn check_all(checker: &dyn Checker, receiver: &Mutex<mpsc::Receiver<Queued>>) -> Findings {
-    let mut findings = Findings::default();
+fn run_worker(checker: &dyn ResponseChecker, receiver: &Mutex<mpsc::Receiver<QueuedJob>>) -> VerificationResults {
+    let mut results = VerificationResults::default();
     loop {
         // One worker blocks on the channel while the others block on the mutex, which is equivalent.
         let next = receiver.lock().blocking_recv();
-        let Some((check, _memory)) = next else { return findings };
-        let begin = now();
+        let Some((job, _permit)) = next else { return results };
+        let started_at = now();
         // Treat a panic as an incorrect response. Left uncaught, it would discard this worker's earlier results.
-        let run_check = || match &check.key {
-            Some(key) => checker.opens(key, &check.picture, &check.answer),
-            None => checker.check(&check.work, &check.picture, &check.answer),
+        let run_check = || match &job.key {
+            Some(key) => checker.opens(key, &job.picture, &job.answer),
+            None => checker.check(&job.work, &job.picture, &job.answer),
         };
         let verdict = catch_unwind(AssertUnwindSafe(run_check))
             .unwrap_or_else(|_| Err("the check panicked on this answer".to_owned()));
-        findings.work += now().since(begin);
-        findings.checked += 1;
-        if let Err(why) = verdict {
-            findings.wrong.push((check.index, why));
+        results.work += now().since(started_at);
+        results.checked += 1;
+        if let Err(reason) = verdict {
+            results.wrong.push((job.index, reason));
         }
     }
 }
 
-impl Queue {
+impl VerificationQueue {
     /// Queues a response for verification and returns the time spent blocked by backpressure.
-    pub async fn submit(&self, check: Check) -> Duration {
-        let begin = now();
-        let size_kib = (check.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(QUEUE_KIB)) as u32;
-        if let Ok(memory) = self.memory.clone().acquire_many_owned(size_kib).await {
+    pub async fn submit(&self, job: VerificationJob) -> Duration {
+        let started_at = now();
+        let size_kib = (job.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
+        if let Ok(permit) = self.memory_budget.clone().acquire_many_owned(size_kib).await {
             // The send cannot fail: workers exit only after all queue handles, including this one, are dropped.
-            let _ = self.sender.send((check, memory)).await;
+            let _ = self.sender.send((job, permit)).await;
         }
-        now().since(begin)
+        now().since(started_at)
     }
 }
 
-impl Workers {
-    /// Waits for the queue to drain and merges the workers' results. Blocks until every [`Queue`] is dropped.
-    pub fn finish(self) -> Findings {
-        let mut all = Findings::default();
+impl VerificationWorkers {
+    /// Waits for the queue to drain and merges the workers' results. Blocks until every [`VerificationQueue`] is dropped.
+    pub fn finish(self) -> VerificationResults {
+        let mut merged = VerificationResults::default();
         for thread in self.threads {
             match thread.join() {
-                Ok(findings) => {
-                    all.checked += findings.checked;
-                    all.wrong.extend(findings.wrong);
-                    all.work += findings.work;
+                Ok(results) => {
+                    merged.checked += results.checked;
+                    merged.wrong.extend(results.wrong);
+                    merged.work += results.work;
                 }
                 // Checker panics are caught, so this is a bug in the worker loop.
                 Err(_) => log::error!("a checking worker panicked; its findings are lost"),
             }
         }
-        all.wrong.sort();
-        all
+        merged.wrong.sort();
+        merged
     }
 }
 
@@ -210,81 +216,81 @@ impl Workers {
 ///
 /// # Errors
 /// Reports the offset of the first differing byte.
-pub fn same_bytes(opened: &[u8], original: &[u8]) -> Result<(), String> {
-    if opened == original {
+pub fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
+    if unsealed == original {
         return Ok(());
     }
-    let equal = opened.iter().zip(original).take_while(|(left, right)| left == right).count();
+    let offset = unsealed.iter().zip(original).take_while(|(left, right)| left == right).count();
     Err(format!(
-        "the opened original differs from the picture that was sent at byte {equal} ({} bytes instead of {})",
-        opened.len(),
+        "the opened original differs from the picture that was sent at byte {offset} ({} bytes instead of {})",
+        unsealed.len(),
         original.len()
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::job::SealForm;
+    use image_cloud_base::protocol::job::SealFormat;
 
     use super::*;
 
     /// Accepts a response that equals the input image.
-    struct SameBytes;
+    struct EqualityChecker;
 
-    impl Checker for SameBytes {
-        fn check(&self, _work: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String> {
-            same_bytes(answer, &picture.bytes)
+    impl ResponseChecker for EqualityChecker {
+        fn check(&self, _work: &JobSpec, image: &InputImage, response: &[u8]) -> Result<(), String> {
+            compare_bytes(response, &image.bytes)
         }
     }
 
-    fn check(index: u64, answer: Bytes) -> Check {
+    fn make_job(index: u64, response: Bytes) -> VerificationJob {
         let bytes = Bytes::from_static(b"the original");
-        let picture = Picture { name: "a.png".into(), format: "png", size: (1, 1), takes_label: false, bytes };
-        Check { index, work: Work::Seal(SealForm::Compact), picture, answer, key: None }
+        let image = InputImage { name: "a.png".into(), format: "png", size: (1, 1), takes_label: false, bytes };
+        VerificationJob { index, work: JobSpec::Seal(SealFormat::Compact), picture: image, answer: response, key: None }
     }
 
     #[tokio::test]
-    async fn a_flipped_bit_is_reported_with_its_position() {
-        let (queue, workers) = start(Arc::new(SameBytes), 2).unwrap();
-        queue.submit(check(1, Bytes::from_static(b"the original"))).await;
-        queue.submit(check(2, Bytes::from_static(b"the originam"))).await;
-        queue.submit(check(3, Bytes::from_static(b"the"))).await;
+    async fn flipped_bit_is_reported_with_its_offset() {
+        let (queue, workers) = spawn_workers(Arc::new(EqualityChecker), 2).unwrap();
+        queue.submit(make_job(1, Bytes::from_static(b"the original"))).await;
+        queue.submit(make_job(2, Bytes::from_static(b"the originam"))).await;
+        queue.submit(make_job(3, Bytes::from_static(b"the"))).await;
         drop(queue);
-        let findings = workers.finish();
-        assert_eq!(findings.checked, 3);
-        assert_eq!(findings.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [2, 3]);
-        assert!(findings.wrong[0].1.contains("at byte 11"), "{}", findings.wrong[0].1);
-        assert!(findings.wrong[1].1.contains("3 bytes instead of 12"), "{}", findings.wrong[1].1);
+        let results = workers.finish();
+        assert_eq!(results.checked, 3);
+        assert_eq!(results.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [2, 3]);
+        assert!(results.wrong[0].1.contains("at byte 11"), "{}", results.wrong[0].1);
+        assert!(results.wrong[1].1.contains("3 bytes instead of 12"), "{}", results.wrong[1].1);
     }
 
     /// Panics on one specific response.
     struct PanickingChecker;
 
-    impl Checker for PanickingChecker {
-        fn check(&self, _work: &Work, _picture: &Picture, answer: &[u8]) -> Result<(), String> {
-            if answer == b"poison" { panic!("as a decoder may") } else { Err("wrong".to_owned()) }
+    impl ResponseChecker for PanickingChecker {
+        fn check(&self, _work: &JobSpec, _image: &InputImage, response: &[u8]) -> Result<(), String> {
+            if response == b"poison" { panic!("as a decoder may") } else { Err("wrong".to_owned()) }
         }
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_check_counts_as_a_wrong_answer_and_keeps_the_other_findings() {
-        let (queue, workers) = start(Arc::new(PanickingChecker), 1).unwrap();
-        for (index, answer) in [(1, &b"a"[..]), (2, b"poison"), (3, b"b")] {
-            queue.submit(check(index, Bytes::from_static(answer))).await;
+    async fn checker_panic_fails_the_response_and_preserves_other_results() {
+        let (queue, workers) = spawn_workers(Arc::new(PanickingChecker), 1).unwrap();
+        for (index, response) in [(1, &b"a"[..]), (2, b"poison"), (3, b"b")] {
+            queue.submit(make_job(index, Bytes::from_static(response))).await;
         }
         drop(queue);
-        let findings = workers.finish();
-        assert_eq!(findings.checked, 3);
-        assert_eq!(findings.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [1, 2, 3]);
-        assert!(findings.wrong[1].1.contains("panicked"), "{}", findings.wrong[1].1);
+        let results = workers.finish();
+        assert_eq!(results.checked, 3);
+        assert_eq!(results.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [1, 2, 3]);
+        assert!(results.wrong[1].1.contains("panicked"), "{}", results.wrong[1].1);
     }
 
     #[tokio::test]
-    async fn answers_larger_than_the_queue_pass_one_at_a_time() {
-        let (queue, workers) = start(Arc::new(SameBytes), 1).unwrap();
-        let large = Bytes::from(vec![0; (QUEUE_KIB as usize + 1) << 10]);
+    async fn oversized_responses_are_processed_one_at_a_time() {
+        let (queue, workers) = spawn_workers(Arc::new(EqualityChecker), 1).unwrap();
+        let large = Bytes::from(vec![0; (MAX_QUEUE_KIB as usize + 1) << 10]);
         for index in 0..3 {
-            queue.submit(check(index, large.clone())).await;
+            queue.submit(make_job(index, large.clone())).await;
         }
         drop(queue);
         assert_eq!(workers.finish().checked, 3);

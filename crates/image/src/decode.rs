@@ -13,32 +13,32 @@ use zune_jpeg::zune_core::bytestream::ZCursor;
 use zune_jpeg::zune_core::colorspace::ColorSpace;
 use zune_jpeg::zune_core::options::DecoderOptions;
 
-use crate::buffer_pool::Scratch;
+use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
 use crate::format::Format;
 use crate::limits::Limits;
 use crate::png::Chunks;
-use crate::probe::Probe;
+use crate::probe::ImageInfo;
 
 /// A decoded image.
 #[derive(Debug)]
-pub(crate) struct Decoded {
+pub(crate) struct DecodedImage {
     /// The PNG header that describes the samples: dimensions, color type, bit depth and color space.
     pub info: Info<'static>,
     /// Tightly packed rows, top to bottom. 16-bit samples are big-endian.
     pub samples: Vec<u8>,
     /// Whether an EXIF orientation was applied.
-    pub turned: bool,
+    pub is_reoriented: bool,
 }
 
-impl Decoded {
+impl DecodedImage {
     /// Returns the samples per pixel: 1 (gray), 2 (gray and alpha), 3 (RGB) or 4 (RGBA).
     pub fn channels(&self) -> usize {
         self.info.color_type.samples()
     }
 
     /// Reduces the image to 8 bits per sample.
-    pub fn with_8_bits(mut self) -> Decoded {
+    pub fn into_8_bit(mut self) -> DecodedImage {
         if self.info.bit_depth == BitDepth::Sixteen {
             let count = self.samples.len() / 2;
             for index in 0..count {
@@ -52,11 +52,11 @@ impl Decoded {
 }
 
 /// Returns an upper bound on the memory needed to decode, orient and encode an image, in bytes. Uses only the header.
-pub(crate) fn memory(probe: &Probe, file_bytes: usize) -> u64 {
+pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
     let pixels = u64::from(probe.width) * u64::from(probe.height);
     // The samples and a rotated copy. Later, the samples, the compressed data and the output file.
-    let ours = probe.decoded_bytes() * 3;
-    let decoder = match probe.format {
+    let buffer_bytes = probe.decoded_bytes() * 3;
+    let decoder_bytes = match probe.format {
         // The decoder buffers at most two rows.
         Format::Png => u64::from(probe.width) * 16,
         // Progressive decoding buffers all coefficients, 16 bits each.
@@ -64,7 +64,7 @@ pub(crate) fn memory(probe: &Probe, file_bytes: usize) -> u64 {
         Format::Jpeg => u64::from(probe.width) * 256,
         _ => pixels * 4 + 2 * file_bytes as u64,
     };
-    ours + decoder + (1 << 20)
+    buffer_bytes + decoder_bytes + (1 << 20)
 }
 
 /// Decodes a probed image.
@@ -74,10 +74,10 @@ pub(crate) fn memory(probe: &Probe, file_bytes: usize) -> u64 {
 /// triggered.
 pub(crate) fn decode(
     file: &[u8],
-    probe: &Probe,
+    probe: &ImageInfo,
     limits: &Limits,
-    scratch: &mut Scratch,
-) -> Result<Decoded, ImageError> {
+    scratch: &mut BufferPool,
+) -> Result<DecodedImage, ImageError> {
     // `AssertUnwindSafe` is sound here: the only effect of a panic is that the pool loses a buffer.
     let decoded = catch_unwind(AssertUnwindSafe(|| match probe.format {
         Format::Png => decode_png(file, probe, scratch),
@@ -85,10 +85,10 @@ pub(crate) fn decode(
         Format::WebP => decode_webp(file, probe, limits, scratch),
         format => Err(ImageError::NotDecoded { format }),
     }));
-    decoded.unwrap_or_else(|_| Err(damaged(probe.format, &"its decoder gave up")))
+    decoded.unwrap_or_else(|_| Err(corruption_error(probe.format, &"its decoder gave up")))
 }
 
-pub(crate) fn damaged(format: Format, reason: &dyn std::fmt::Display) -> ImageError {
+pub(crate) fn corruption_error(format: Format, reason: &dyn std::fmt::Display) -> ImageError {
     // Decoder messages may span lines, but errors must be a single line.
     let reason = reason.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
     ImageError::Damaged { format, reason }
@@ -102,12 +102,12 @@ pub(crate) fn png_decoder(file: &[u8]) -> png::Decoder<Cursor<&[u8]>> {
     decoder
 }
 
-fn decode_png(file: &[u8], probe: &Probe, scratch: &mut Scratch) -> Result<Decoded, ImageError> {
-    let wrong = |error: png::DecodingError| damaged(Format::Png, &error);
-    let mut reader = png_decoder(file).read_info().map_err(wrong)?;
+fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Result<DecodedImage, ImageError> {
+    let to_error = |error: png::DecodingError| corruption_error(Format::Png, &error);
+    let mut reader = png_decoder(file).read_info().map_err(to_error)?;
     let (color_type, bit_depth) = reader.output_color_type();
     let header = reader.info();
-    let icc_profile = profile_for(header.icc_profile.clone(), color_type);
+    let icc_profile = compatible_profile(header.icc_profile.clone(), color_type);
     let mut info = Info::with_size(probe.width, probe.height);
     (info.color_type, info.bit_depth, info.pixel_dims) = (color_type, bit_depth, header.pixel_dims);
     (info.source_gamma, info.source_chromaticities) = (header.gama_chunk, header.chrm_chunk);
@@ -115,112 +115,122 @@ fn decode_png(file: &[u8], probe: &Probe, scratch: &mut Scratch) -> Result<Decod
     info.srgb = header.srgb.filter(|_| icc_profile.is_none());
     info.icc_profile = icc_profile;
     info.coding_independent_code_points = header.coding_independent_code_points;
-    let expected = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
-    if reader.output_buffer_size() != Some(expected) {
-        return Err(damaged(Format::Png, &"its header contradicts itself"));
+    let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
+    if reader.output_buffer_size() != Some(expected_len) {
+        return Err(corruption_error(Format::Png, &"its header contradicts itself"));
     }
-    let mut samples = scratch.take(expected);
-    reader.next_frame(&mut samples).map_err(wrong)?;
-    let exif = Chunks::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.is_intact());
-    let orientation = exif.map_or(Orientation::NoTransforms, |chunk| orientation(chunk.data));
-    Ok(turn(Decoded { info, samples, turned: false }, orientation))
+    let mut samples = scratch.take(expected_len);
+    reader.next_frame(&mut samples).map_err(to_error)?;
+    let exif = Chunks::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
+    let orientation = exif.map_or(Orientation::NoTransforms, |chunk| parse_orientation(chunk.data));
+    Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 
-fn decode_jpeg(file: &[u8], probe: &Probe, limits: &Limits, scratch: &mut Scratch) -> Result<Decoded, ImageError> {
-    let wrong = |error: DecodeErrors| {
+fn decode_jpeg(
+    file: &[u8],
+    probe: &ImageInfo,
+    limits: &Limits,
+    scratch: &mut BufferPool,
+) -> Result<DecodedImage, ImageError> {
+    let to_error = |error: DecodeErrors| {
         let reason = error.to_string().replace("[strict-mode]: ", "");
-        damaged(Format::Jpeg, &reason.trim_matches('"'))
+        corruption_error(Format::Jpeg, &reason.trim_matches('"'))
     };
-    let (space, color_type) =
+    let (color_space, color_type) =
         if probe.channels == 1 { (ColorSpace::Luma, ColorType::Grayscale) } else { (ColorSpace::RGB, ColorType::Rgb) };
-    let side = limits.side as usize;
+    let max_side = limits.side as usize;
     // Without strict mode, the decoder silently fills corrupt regions with gray.
-    let options = DecoderOptions::default().set_strict_mode(true).set_max_width(side).set_max_height(side);
-    let options = options.jpeg_set_out_colorspace(space);
+    let options = DecoderOptions::default().set_strict_mode(true).set_max_width(max_side).set_max_height(max_side);
+    let options = options.jpeg_set_out_colorspace(color_space);
     let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
-    decoder.decode_headers().map_err(wrong)?;
+    decoder.decode_headers().map_err(to_error)?;
     let mut info = Info::with_size(probe.width, probe.height);
     info.color_type = color_type;
-    let expected = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
-    if decoder.output_buffer_size() != Some(expected) {
-        return Err(damaged(Format::Jpeg, &"its header contradicts itself"));
+    let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
+    if decoder.output_buffer_size() != Some(expected_len) {
+        return Err(corruption_error(Format::Jpeg, &"its header contradicts itself"));
     }
-    info.icc_profile = profile_for(decoder.icc_profile().map(Cow::Owned), color_type);
-    let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| orientation(exif));
-    let mut samples = scratch.take(expected);
-    decoder.decode_into(&mut samples).map_err(wrong)?;
-    Ok(turn(Decoded { info, samples, turned: false }, orientation))
+    info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
+    let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
+    let mut samples = scratch.take(expected_len);
+    decoder.decode_into(&mut samples).map_err(to_error)?;
+    Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 
-fn decode_webp(file: &[u8], probe: &Probe, limits: &Limits, scratch: &mut Scratch) -> Result<Decoded, ImageError> {
-    let wrong = |error: image::ImageError| damaged(Format::WebP, &error);
-    let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(wrong)?;
-    let mut bounds = image::Limits::no_limits();
-    bounds.max_image_width = Some(limits.side);
-    bounds.max_image_height = Some(limits.side);
-    bounds.max_alloc = Some(memory(probe, 0));
-    decoder.set_limits(bounds).map_err(wrong)?;
+fn decode_webp(
+    file: &[u8],
+    probe: &ImageInfo,
+    limits: &Limits,
+    scratch: &mut BufferPool,
+) -> Result<DecodedImage, ImageError> {
+    let to_error = |error: image::ImageError| corruption_error(Format::WebP, &error);
+    let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(to_error)?;
+    let mut decoder_limits = image::Limits::no_limits();
+    decoder_limits.max_image_width = Some(limits.side);
+    decoder_limits.max_image_height = Some(limits.side);
+    decoder_limits.max_alloc = Some(estimate_memory(probe, 0));
+    decoder.set_limits(decoder_limits).map_err(to_error)?;
     let color_type = if decoder.color_type().has_alpha() { ColorType::Rgba } else { ColorType::Rgb };
-    let expected = u64::from(probe.width) * u64::from(probe.height) * color_type.samples() as u64;
-    if decoder.dimensions() != (probe.width, probe.height) || decoder.total_bytes() != expected {
-        return Err(damaged(Format::WebP, &"its header contradicts itself"));
+    let expected_len = u64::from(probe.width) * u64::from(probe.height) * color_type.samples() as u64;
+    if decoder.dimensions() != (probe.width, probe.height) || decoder.total_bytes() != expected_len {
+        return Err(corruption_error(Format::WebP, &"its header contradicts itself"));
     }
-    let orientation = orientation(&decoder.exif_metadata().map_err(wrong)?.unwrap_or_default());
+    let orientation = parse_orientation(&decoder.exif_metadata().map_err(to_error)?.unwrap_or_default());
     let profile = decoder.icc_profile().ok().flatten();
-    let mut samples = scratch.take(expected as usize);
-    decoder.read_image(&mut samples).map_err(wrong)?;
+    let mut samples = scratch.take(expected_len as usize);
+    decoder.read_image(&mut samples).map_err(to_error)?;
     let mut info = Info::with_size(probe.width, probe.height);
     info.color_type = color_type;
-    info.icc_profile = profile_for(profile.map(Cow::Owned), color_type);
-    Ok(turn(Decoded { info, samples, turned: false }, orientation))
+    info.icc_profile = compatible_profile(profile.map(Cow::Owned), color_type);
+    Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 
 /// Keeps an ICC profile only if its color space matches the samples. For example, a CMYK profile is dropped for RGB
 /// samples.
-fn profile_for(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> Option<Cow<'static, [u8]>> {
-    let space: &[u8] = if color_type.samples() < 3 { b"GRAY" } else { b"RGB " };
-    profile.filter(|profile| profile.get(16..20) == Some(space)).map(|profile| Cow::Owned(profile.into_owned()))
+fn compatible_profile(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> Option<Cow<'static, [u8]>> {
+    let color_space: &[u8] = if color_type.samples() < 3 { b"GRAY" } else { b"RGB " };
+    profile.filter(|profile| profile.get(16..20) == Some(color_space)).map(|profile| Cow::Owned(profile.into_owned()))
 }
 
 /// Parses the orientation from EXIF data. The `Exif\0\0` prefix belongs only in JPEG files, but some programs also
 /// write it in other formats.
-fn orientation(exif: &[u8]) -> Orientation {
+fn parse_orientation(exif: &[u8]) -> Orientation {
     let exif = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
     Orientation::from_exif_chunk(exif).unwrap_or(Orientation::NoTransforms)
 }
 
-fn turn(decoded: Decoded, orientation: Orientation) -> Decoded {
+fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> DecodedImage {
     if orientation == Orientation::NoTransforms {
         return decoded;
     }
-    let Decoded { mut info, samples, .. } = decoded;
-    let has_16_bits = info.bit_depth == BitDepth::Sixteen;
-    let mut picture = if has_16_bits {
+    let DecodedImage { mut info, samples, .. } = decoded;
+    let is_16_bit = info.bit_depth == BitDepth::Sixteen;
+    let mut dynamic_image = if is_16_bit {
         let samples = samples.as_chunks().0.iter().map(|sample| u16::from_be_bytes(*sample)).collect();
         match info.color_type.samples() {
-            1 => DynamicImage::ImageLuma16(buffer(&info, samples)),
-            2 => DynamicImage::ImageLumaA16(buffer(&info, samples)),
-            3 => DynamicImage::ImageRgb16(buffer(&info, samples)),
-            _ => DynamicImage::ImageRgba16(buffer(&info, samples)),
+            1 => DynamicImage::ImageLuma16(to_image_buffer(&info, samples)),
+            2 => DynamicImage::ImageLumaA16(to_image_buffer(&info, samples)),
+            3 => DynamicImage::ImageRgb16(to_image_buffer(&info, samples)),
+            _ => DynamicImage::ImageRgba16(to_image_buffer(&info, samples)),
         }
     } else {
         match info.color_type.samples() {
-            1 => DynamicImage::ImageLuma8(buffer(&info, samples)),
-            2 => DynamicImage::ImageLumaA8(buffer(&info, samples)),
-            3 => DynamicImage::ImageRgb8(buffer(&info, samples)),
-            _ => DynamicImage::ImageRgba8(buffer(&info, samples)),
+            1 => DynamicImage::ImageLuma8(to_image_buffer(&info, samples)),
+            2 => DynamicImage::ImageLumaA8(to_image_buffer(&info, samples)),
+            3 => DynamicImage::ImageRgb8(to_image_buffer(&info, samples)),
+            _ => DynamicImage::ImageRgba8(to_image_buffer(&info, samples)),
         }
     };
-    picture.apply_orientation(orientation);
-    (info.width, info.height) = (picture.width(), picture.height());
-    let mut samples = picture.into_bytes();
-    if has_16_bits {
+    dynamic_image.apply_orientation(orientation);
+    (info.width, info.height) = (dynamic_image.width(), dynamic_image.height());
+    let mut samples = dynamic_image.into_bytes();
+    if is_16_bit {
         samples.as_chunks_mut().0.iter_mut().for_each(|sample| *sample = u16::from_ne_bytes(*sample).to_be_bytes());
     }
-    Decoded { info, samples, turned: true }
+    DecodedImage { info, samples, is_reoriented: true }
 }
 
-fn buffer<P: Pixel>(info: &Info<'_>, samples: Vec<P::Subpixel>) -> ImageBuffer<P, Vec<P::Subpixel>> {
+fn to_image_buffer<P: Pixel>(info: &Info<'_>, samples: Vec<P::Subpixel>) -> ImageBuffer<P, Vec<P::Subpixel>> {
     ImageBuffer::from_raw(info.width, info.height, samples)
         .expect("decoding has filled as many samples as the dimensions say")
 }

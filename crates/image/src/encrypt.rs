@@ -1,24 +1,24 @@
 //! Convenience wrappers that expose sealing and unsealing under the names encrypt and decrypt.
 
-use crate::buffer_pool::Scratch;
+use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
 use crate::keys::ClusterKey;
 use crate::limits::Limits;
 use crate::seal::{SealKeys, SealOptions, seal};
-use crate::unseal::{Unsealed, unseal};
+use crate::unseal::{UnsealedImage, unseal};
 
 /// Seals an image with the default options: no owner, the compact format and the Access Denied banner.
 ///
 /// # Errors
 /// Same as [`seal`].
 pub fn encrypt_image(original: &[u8], name: &str, keys: &SealKeys, limits: &Limits) -> Result<Vec<u8>, ImageError> {
-    seal(original, name, keys, &SealOptions::default(), limits, &mut Scratch::new(0))
+    seal(original, name, keys, &SealOptions::default(), limits, &mut BufferPool::new(0))
 }
 
 /// Unseals an image with the cluster key.
 ///
 /// # Errors
 /// Same as [`unseal`].
-pub fn decrypt_image(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<Unsealed, ImageError> {
+pub fn decrypt_image(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<UnsealedImage, ImageError> {
     unseal(png, cluster_key, limits)
 }

@@ -2,7 +2,7 @@
 
 use image_cloud_base::id::KeyId;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::units::format::size;
+use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 
 use crate::format::Format;
@@ -30,7 +30,7 @@ pub enum ImageError {
     #[error("the {format} file is animated, a labelled picture has one frame: save a single frame and label that")]
     Animated { format: Format },
     #[error(
-        "the {what} takes {}, the limit is {}: make it smaller, or raise it under [limits] in the configuration", size(*.have), size(*.limit)
+        "the {what} takes {}, the limit is {}: make it smaller, or raise it under [limits] in the configuration", format_size(*.have), format_size(*.limit)
     )]
     TooLarge { what: &'static str, have: u64, limit: u64 },
     #[error(
@@ -73,7 +73,7 @@ pub enum ImageError {
 
 impl ImageError {
     /// Returns the error for a file in no supported image format.
-    pub const fn no_picture(file: &[u8]) -> ImageError {
+    pub const fn unrecognized_format(file: &[u8]) -> ImageError {
         if file.is_empty() { ImageError::Empty } else { ImageError::NotAnImage }
     }
 

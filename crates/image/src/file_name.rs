@@ -17,7 +17,7 @@ pub fn safe_file_name(name: &str, content: &[u8]) -> String {
         }
         _ => (name.as_str(), ""),
     };
-    let extension = match Format::of(content) {
+    let extension = match Format::detect(content) {
         Some(format) if format.has_extension(extension) => extension,
         Some(format) => format.extensions()[0],
         None => "bin",
@@ -28,9 +28,9 @@ pub fn safe_file_name(name: &str, content: &[u8]) -> String {
 /// Like [`safe_file_name`], for the part of a name before its extension.
 pub fn safe_stem(stem: &str) -> String {
     let stem = base_name(stem).replace(['<', '>', ':', '"', '|', '?', '*'], "_");
-    let stem = stem.trim_start_matches(|letter: char| matches!(letter, '.' | '-') || letter.is_whitespace());
+    let stem = stem.trim_start_matches(|ch: char| matches!(ch, '.' | '-') || ch.is_whitespace());
     let stem = &stem[..stem.floor_char_boundary(MAX_STEM_BYTES)];
-    match stem.trim_end_matches(|letter: char| letter == '.' || letter.is_whitespace()) {
+    match stem.trim_end_matches(|ch: char| ch == '.' || ch.is_whitespace()) {
         "" => "image".to_owned(),
         stem if is_windows_device(stem) => format!("_{stem}"),
         stem => stem.to_owned(),
@@ -40,14 +40,14 @@ pub fn safe_stem(stem: &str) -> String {
 /// Returns the last path component, without characters that could disguise it when displayed.
 pub(crate) fn base_name(path: &str) -> String {
     let last = path.rsplit(['/', '\\']).next().unwrap_or_default();
-    last.chars().filter(|letter| !is_invisible(*letter)).collect()
+    last.chars().filter(|ch| !is_invisible(*ch)).collect()
 }
 
 /// Matches control characters, direction marks and zero-width spaces. The joiners U+200C and U+200D are allowed,
 /// because Persian text and emoji need them.
-fn is_invisible(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+fn is_invisible(ch: char) -> bool {
+    ch.is_control()
+        || matches!(ch, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
 /// Windows reserves these names, with any extension.
@@ -67,7 +67,7 @@ mod tests {
         let cases: Vec<serde_json::Value> = serde_json::from_str(include_str!("../tests/file_names.json")).unwrap();
         for case in cases {
             let text = |field: &str| case[field].as_str().unwrap();
-            let content: Vec<u8> = text("content_latin1").chars().map(|letter| letter as u8).collect();
+            let content: Vec<u8> = text("content_latin1").chars().map(|ch| ch as u8).collect();
             assert_eq!(safe_file_name(text("name"), &content), text("expected"), "{case}");
         }
     }

@@ -53,27 +53,27 @@ impl Format {
     ];
 
     /// Detects a file's format. Returns `None` if it is not a supported image.
-    pub fn of(file: &[u8]) -> Option<Format> {
-        let begins = |beginnings: &[&[u8]]| beginnings.iter().any(|beginning| file.starts_with(beginning));
-        if begins(&[b"\x89PNG\r\n\x1a\n"]) {
+    pub fn detect(file: &[u8]) -> Option<Format> {
+        let has_magic = |signatures: &[&[u8]]| signatures.iter().any(|signature| file.starts_with(signature));
+        if has_magic(&[b"\x89PNG\r\n\x1a\n"]) {
             Some(Format::Png)
-        } else if begins(&[b"\xff\xd8\xff"]) {
+        } else if has_magic(&[b"\xff\xd8\xff"]) {
             Some(Format::Jpeg)
-        } else if begins(&[b"RIFF"]) && file.get(8..12) == Some(b"WEBP") {
+        } else if has_magic(&[b"RIFF"]) && file.get(8..12) == Some(b"WEBP") {
             Some(Format::WebP)
         } else if file.get(4..8) == Some(b"ftyp") {
-            kind_by_brands(file)
-        } else if begins(&[b"GIF87a", b"GIF89a"]) {
+            detect_from_brands(file)
+        } else if has_magic(&[b"GIF87a", b"GIF89a"]) {
             Some(Format::Gif)
-        } else if begins(&[b"II*\0", b"MM\0*", b"II+\0", b"MM\0+", b"IIU\0", b"IIRO", b"IIRS", b"MMOR"]) {
+        } else if has_magic(&[b"II*\0", b"MM\0*", b"II+\0", b"MM\0+", b"IIU\0", b"IIRO", b"IIRS", b"MMOR"]) {
             // TIFF and BigTIFF in both byte orders, then the Panasonic and Olympus variants.
             Some(Format::Tiff)
-        } else if begins(&[b"FUJIFILMCCD-RAW "]) {
+        } else if has_magic(&[b"FUJIFILMCCD-RAW "]) {
             Some(Format::Raf)
-        } else if begins(&[b"BM"]) && matches!(file.get(14..18), Some([12..=124, 0, 0, 0])) {
+        } else if has_magic(&[b"BM"]) && matches!(file.get(14..18), Some([12..=124, 0, 0, 0])) {
             // A two-byte signature is ambiguous, so also check the length of the DIB header.
             Some(Format::Bmp)
-        } else if begins(&[b"\xff\x0a", b"\0\0\0\x0cJXL \r\n\x87\n"]) {
+        } else if has_magic(&[b"\xff\x0a", b"\0\0\0\x0cJXL \r\n\x87\n"]) {
             Some(Format::JpegXl)
         } else {
             None
@@ -98,7 +98,7 @@ impl Format {
     }
 
     /// Returns the format with this media type.
-    pub fn of_media_type(media_type: &str) -> Option<Format> {
+    pub fn from_media_type(media_type: &str) -> Option<Format> {
         Format::ALL.into_iter().find(|format| format.media_type() == media_type)
     }
 
@@ -128,14 +128,14 @@ impl Format {
 
     /// Returns the extension of `name` if it matches this format, and the default extension otherwise.
     pub fn extension(self, name: &str) -> &'static str {
-        let own = name.rsplit_once('.').map_or("", |(_, own)| own);
-        let fits = self.extensions().iter().find(|extension| extension.eq_ignore_ascii_case(own));
-        fits.unwrap_or(&self.extensions()[0])
+        let current = name.rsplit_once('.').map_or("", |(_, current)| current);
+        let matching = self.extensions().iter().find(|extension| extension.eq_ignore_ascii_case(current));
+        matching.unwrap_or(&self.extensions()[0])
     }
 
     /// Returns the extension for an image sealed with this media type, or `bin` for an unknown media type.
-    pub fn extension_of(media_type: &str, name: &str) -> &'static str {
-        Format::of_media_type(media_type).map_or("bin", |format| format.extension(name))
+    pub fn extension_for_media_type(media_type: &str, name: &str) -> &'static str {
+        Format::from_media_type(media_type).map_or("bin", |format| format.extension(name))
     }
 }
 
@@ -159,17 +159,17 @@ impl fmt::Display for Format {
 
 /// Detects the format of an ISO base media file from the brands in its first box. Returns `None` for videos, which use
 /// the same container.
-fn kind_by_brands(file: &[u8]) -> Option<Format> {
+fn detect_from_brands(file: &[u8]) -> Option<Format> {
     let length = u32::from_be_bytes(*file.first_chunk()?) as usize;
     let brands = file.get(8..length.min(file.len()))?.as_chunks::<4>().0;
-    let named = brands.iter().find_map(|brand| match brand {
+    let specific = brands.iter().find_map(|brand| match brand {
         b"heic" | b"heix" | b"heim" | b"heis" | b"hevc" | b"hevx" | b"hevm" | b"hevs" => Some(Format::Heic),
         b"avif" | b"avis" => Some(Format::Avif),
         b"crx " => Some(Format::Cr3),
         _ => None,
     });
     // Treat HEIF files that do not specify a codec as HEIC.
-    named.or_else(|| brands.iter().any(|brand| matches!(brand, b"mif1" | b"msf1")).then_some(Format::Heic))
+    specific.or_else(|| brands.iter().any(|brand| matches!(brand, b"mif1" | b"msf1")).then_some(Format::Heic))
 }
 
 #[cfg(test)]
@@ -177,8 +177,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pictures_are_recognised_by_their_first_bytes_and_other_files_are_refused() {
-        let known: [(&[u8], Format); 20] = [
+    fn formats_are_detected_by_magic_bytes() {
+        let supported: [(&[u8], Format); 20] = [
             (b"\x89PNG\r\n\x1a\n", Format::Png),
             (b"\xff\xd8\xff\xe1", Format::Jpeg),
             (b"RIFF\x04\0\0\0WEBPVP8 ", Format::WebP),
@@ -200,10 +200,10 @@ mod tests {
             (b"\xff\x0a\xfa\x7f", Format::JpegXl),
             (b"\0\0\0\x0cJXL \r\n\x87\n", Format::JpegXl),
         ];
-        for (file, format) in known {
-            assert_eq!(Format::of(file), Some(format), "{}", file.escape_ascii());
+        for (file, format) in supported {
+            assert_eq!(Format::detect(file), Some(format), "{}", file.escape_ascii());
         }
-        let others: [&[u8]; 10] = [
+        let unsupported: [&[u8]; 10] = [
             b"",
             b"BM",
             b"BMW is a maker of cars",
@@ -215,13 +215,13 @@ mod tests {
             b"\0\0\0\x14ftypqt  \0\0\0\0qt  ",
             b"\xff\xff\xff\xffftyp",
         ];
-        for file in others {
-            assert_eq!(Format::of(file), None, "{}", file.escape_ascii());
+        for file in unsupported {
+            assert_eq!(Format::detect(file), None, "{}", file.escape_ascii());
         }
     }
 
     #[test]
-    fn a_file_keeps_its_extension_only_if_that_fits_its_kind() {
+    fn extension_is_preserved_only_if_it_matches_format() {
         let cases = [
             (Format::Jpeg, "cat.jpeg", "jpeg"),
             (Format::Jpeg, "DSC0001.JPG", "jpg"),
@@ -235,8 +235,8 @@ mod tests {
             assert_eq!(format.extension(name), extension, "{name}");
         }
         for format in Format::ALL {
-            assert_eq!(Format::of_media_type(format.media_type()), Some(format));
+            assert_eq!(Format::from_media_type(format.media_type()), Some(format));
         }
-        assert_eq!(Format::of_media_type("text/html"), None);
+        assert_eq!(Format::from_media_type("text/html"), None);
     }
 }

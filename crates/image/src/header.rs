@@ -27,22 +27,22 @@ use serde::Serialize;
 use crate::error::ImageError;
 use crate::keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 use crate::limits::Limits;
-pub use image_cloud_base::protocol::rights::MOST_RIGHTS;
+pub use image_cloud_base::protocol::rights::MAX_RIGHTS;
 
 /// The format version that this crate reads and writes.
-pub const VERSION: u8 = 1;
+pub const FORMAT_VERSION: u8 = 1;
 /// Length of the authentication tag that follows a ciphertext.
 pub(crate) const TAG_BYTES: usize = 16;
 /// Maximum file name length in a wrap, in bytes. Matches the limit of common file systems.
-pub const LONGEST_NAME: usize = 255;
+pub const MAX_NAME_BYTES: usize = 255;
 
 const MAGIC: [u8; 8] = *b"IMGCLOUD";
 /// Length of the public part, in bytes.
-pub(crate) const PUBLIC_BYTES: usize = 93;
+pub(crate) const PUBLIC_HEADER_BYTES: usize = 93;
 
 /// The unencrypted part of a sealed image's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct PublicPart {
+pub struct PublicHeader {
     /// The format version.
     pub version: u8,
     /// The ledger that the image belongs to.
@@ -69,10 +69,10 @@ impl fmt::Debug for DataKey {
 
 /// The access terms of a sealed image. By default it has no owner, and can be unsealed only with the cluster key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct AccessTerms {
     /// The user who can change the rights.
     pub owner: Option<UserId>,
-    /// Number of views per user, for at most [`MOST_RIGHTS`] users.
+    /// Number of views per user, for at most [`MAX_RIGHTS`] users.
     pub rights: BTreeMap<UserId, u64>,
     /// Expiry time of the rights, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
@@ -86,7 +86,7 @@ pub struct Wrap {
     /// The key that encrypts the payload.
     pub data_key: DataKey,
     /// The access terms.
-    pub terms: Terms,
+    pub terms: AccessTerms,
     /// Media type of the original.
     pub media_type: String,
     /// File name of the original, without a directory.
@@ -97,14 +97,14 @@ pub struct Wrap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The unencrypted part.
-    pub public: PublicPart,
+    pub public: PublicHeader,
     bytes: Vec<u8>,
 }
 
 impl Header {
     /// Encrypts a wrap and builds the header. This is the only sealing step that needs the cluster key. The remaining
     /// steps need only the header and the data key, so they can run elsewhere (see
-    /// [`seal_under`](crate::seal::seal_under)).
+    /// [`seal_with_header`](crate::seal::seal_with_header)).
     ///
     /// # Errors
     /// [`ImageError::TooManyRights`], [`ImageError::NameTooLong`], [`ImageError::TooLarge`].
@@ -116,19 +116,20 @@ impl Header {
         payload_bytes: u64,
         limits: &Limits,
     ) -> Result<Header, ImageError> {
-        let mut contents = wrap.to_bytes()?;
-        let header_bytes = (PUBLIC_BYTES + contents.len() + TAG_BYTES) as u32;
+        let mut plaintext = wrap.to_bytes()?;
+        let header_bytes = (PUBLIC_HEADER_BYTES + plaintext.len() + TAG_BYTES) as u32;
         if header_bytes > limits.header_bytes {
-            let (have, limit) = (header_bytes.into(), limits.header_bytes.into());
-            return Err(ImageError::TooLarge { what: "header", have, limit });
+            let (size, limit) = (header_bytes.into(), limits.header_bytes.into());
+            return Err(ImageError::TooLarge { what: "header", have: size, limit });
         }
         let key_id = cluster_key.id();
-        let public = PublicPart { version: VERSION, cluster_id, key_id, image_nonce, payload_bytes, header_bytes };
+        let public =
+            PublicHeader { version: FORMAT_VERSION, cluster_id, key_id, image_nonce, payload_bytes, header_bytes };
         let mut bytes = public.to_bytes().to_vec();
-        let (key, nonce) = wrap_key(cluster_key, &image_nonce);
-        key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut contents)
+        let (key, nonce) = derive_wrap_key(cluster_key, &image_nonce);
+        key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut plaintext)
             .expect("AES-GCM seals anything shorter than 64 GiB");
-        bytes.append(&mut contents);
+        bytes.append(&mut plaintext);
         Ok(Header { public, bytes })
     }
 
@@ -137,7 +138,7 @@ impl Header {
     /// # Errors
     /// [`ImageError::NotSealed`], [`ImageError::WrongVersion`], [`ImageError::TooLarge`], [`ImageError::Tampered`].
     pub fn read(data: &[u8], limits: &Limits) -> Result<Header, ImageError> {
-        let public = PublicPart::read(data, limits)?;
+        let public = PublicHeader::read(data, limits)?;
         let bytes = data.get(..public.header_bytes as usize).ok_or(ImageError::Tampered { part: "header" })?;
         Ok(Header { public, bytes: bytes.to_vec() })
     }
@@ -158,28 +159,28 @@ impl Header {
     /// Returns [`ImageError::WrongKey`] if the header has a different key ID, or [`ImageError::Tampered`] if
     /// authentication fails.
     pub fn open(&self, cluster_key: &ClusterKey) -> Result<Wrap, ImageError> {
-        let own = cluster_key.id();
-        if self.public.key_id != own {
-            return Err(ImageError::WrongKey { file: self.public.key_id, own });
+        let key_id = cluster_key.id();
+        if self.public.key_id != key_id {
+            return Err(ImageError::WrongKey { file: self.public.key_id, own: key_id });
         }
-        let altered = ImageError::Tampered { part: "header" };
-        let (public, wrap) = self.bytes.split_at_checked(PUBLIC_BYTES).ok_or(altered.clone())?;
-        let (key, nonce) = wrap_key(cluster_key, &self.public.image_nonce);
+        let tampered = ImageError::Tampered { part: "header" };
+        let (public, wrap) = self.bytes.split_at_checked(PUBLIC_HEADER_BYTES).ok_or(tampered.clone())?;
+        let (key, nonce) = derive_wrap_key(cluster_key, &self.public.image_nonce);
         let mut wrap = wrap.to_vec();
-        let contents = key.open_in_place(nonce, Aad::from(public), &mut wrap).map_err(|_| altered.clone())?;
-        Wrap::from_bytes(contents).ok_or(altered)
+        let plaintext = key.open_in_place(nonce, Aad::from(public), &mut wrap).map_err(|_| tampered.clone())?;
+        Wrap::from_bytes(plaintext).ok_or(tampered)
     }
 
     /// Derives the payload's key and nonce as HKDF-SHA256(data key, salt = BLAKE3-256 of this header). Payload keys
     /// therefore differ even if two headers contain the same data key.
-    pub(crate) fn payload_key(&self, data_key: &DataKey) -> (LessSafeKey, Nonce) {
-        derive(&data_key.0, &self.image_id().0, b"image-cloud payload v1")
+    pub(crate) fn derive_payload_key(&self, data_key: &DataKey) -> (LessSafeKey, Nonce) {
+        derive_key_and_nonce(&data_key.0, &self.image_id().0, b"image-cloud payload v1")
     }
 }
 
-impl PublicPart {
-    fn to_bytes(self) -> [u8; PUBLIC_BYTES] {
-        let mut bytes = Vec::with_capacity(PUBLIC_BYTES);
+impl PublicHeader {
+    fn to_bytes(self) -> [u8; PUBLIC_HEADER_BYTES] {
+        let mut bytes = Vec::with_capacity(PUBLIC_HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
         bytes.push(self.version);
         bytes.extend_from_slice(&self.cluster_id.0);
@@ -190,35 +191,35 @@ impl PublicPart {
         bytes.try_into().expect("the fields add up to the length of the public part")
     }
 
-    pub(crate) fn read(data: &[u8], limits: &Limits) -> Result<PublicPart, ImageError> {
-        let mut reader = Reader(data);
-        if reader.take::<8>() != Some(MAGIC) {
+    pub(crate) fn read(data: &[u8], limits: &Limits) -> Result<PublicHeader, ImageError> {
+        let mut reader = ByteReader(data);
+        if reader.read_array::<8>() != Some(MAGIC) {
             return Err(ImageError::NotSealed);
         }
-        let [found] = reader.take().ok_or(ImageError::NotSealed)?;
-        if found != VERSION {
-            return Err(ImageError::WrongVersion { found, known: VERSION });
+        let [version] = reader.read_array().ok_or(ImageError::NotSealed)?;
+        if version != FORMAT_VERSION {
+            return Err(ImageError::WrongVersion { found: version, known: FORMAT_VERSION });
         }
-        let mut fields = || {
-            Some(PublicPart {
-                version: found,
-                cluster_id: ClusterId(reader.take()?),
-                key_id: KeyId(reader.take()?),
-                image_nonce: ImageNonce(reader.take()?),
-                payload_bytes: u64::from_be_bytes(reader.take()?),
-                header_bytes: u32::from_be_bytes(reader.take()?),
+        let mut read_fields = || {
+            Some(PublicHeader {
+                version,
+                cluster_id: ClusterId(reader.read_array()?),
+                key_id: KeyId(reader.read_array()?),
+                image_nonce: ImageNonce(reader.read_array()?),
+                payload_bytes: u64::from_be_bytes(reader.read_array()?),
+                header_bytes: u32::from_be_bytes(reader.read_array()?),
             })
         };
-        let public = fields().ok_or(ImageError::Tampered { part: "header" })?;
-        let (have, limit) = (public.header_bytes, limits.header_bytes);
-        if have > limit {
-            return Err(ImageError::TooLarge { what: "header", have: have.into(), limit: limit.into() });
+        let public = read_fields().ok_or(ImageError::Tampered { part: "header" })?;
+        let (size, limit) = (public.header_bytes, limits.header_bytes);
+        if size > limit {
+            return Err(ImageError::TooLarge { what: "header", have: size.into(), limit: limit.into() });
         }
-        let (have, limit) = (public.payload_bytes, limits.original_bytes);
-        if have > limit {
-            return Err(ImageError::TooLarge { what: "original", have, limit });
+        let (size, limit) = (public.payload_bytes, limits.original_bytes);
+        if size > limit {
+            return Err(ImageError::TooLarge { what: "original", have: size, limit });
         }
-        if (public.header_bytes as usize) < PUBLIC_BYTES + TAG_BYTES {
+        if (public.header_bytes as usize) < PUBLIC_HEADER_BYTES + TAG_BYTES {
             return Err(ImageError::Tampered { part: "header" });
         }
         Ok(public)
@@ -231,15 +232,15 @@ impl Wrap {
     /// # Errors
     /// [`ImageError::TooManyRights`], [`ImageError::NameTooLong`].
     pub fn to_bytes(&self) -> Result<Vec<u8>, ImageError> {
-        let Terms { owner, rights, expires_at_ms, leases_returnable } = &self.terms;
-        if rights.len() > MOST_RIGHTS {
-            return Err(ImageError::TooManyRights { have: rights.len(), limit: MOST_RIGHTS });
+        let AccessTerms { owner, rights, expires_at_ms, leases_returnable } = &self.terms;
+        if rights.len() > MAX_RIGHTS {
+            return Err(ImageError::TooManyRights { have: rights.len(), limit: MAX_RIGHTS });
         }
         let mut bytes = self.data_key.0.to_vec();
         let flags = [owner.is_some(), expires_at_ms.is_some(), *leases_returnable];
         bytes.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
         bytes.extend(owner.iter().flat_map(|user| user.0));
-        bytes.extend(expires_at_ms.iter().flat_map(|time| time.to_be_bytes()));
+        bytes.extend(expires_at_ms.iter().flat_map(|expires_at| expires_at.to_be_bytes()));
         bytes.push(rights.len() as u8);
         for (user, views) in rights {
             bytes.extend_from_slice(&user.0);
@@ -247,7 +248,7 @@ impl Wrap {
         }
         for text in [&self.media_type, &self.name] {
             let length = u8::try_from(text.len());
-            bytes.push(length.map_err(|_| ImageError::NameTooLong { have: text.len(), limit: LONGEST_NAME })?);
+            bytes.push(length.map_err(|_| ImageError::NameTooLong { have: text.len(), limit: MAX_NAME_BYTES })?);
             bytes.extend_from_slice(text.as_bytes());
         }
         Ok(bytes)
@@ -255,51 +256,51 @@ impl Wrap {
 
     /// Parses a wrap's plaintext. Returns `None` unless it is valid output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Wrap> {
-        let mut reader = Reader(bytes);
-        let data_key = DataKey(reader.take()?);
-        let [flags] = reader.take()?;
+        let mut reader = ByteReader(bytes);
+        let data_key = DataKey(reader.read_array()?);
+        let [flags] = reader.read_array()?;
         if flags > 7 {
             return None;
         }
-        let owner = if flags & 1 == 1 { Some(UserId(reader.take()?)) } else { None };
-        let expires_at_ms = if flags & 2 == 2 { Some(u64::from_be_bytes(reader.take()?)) } else { None };
+        let owner = if flags & 1 == 1 { Some(UserId(reader.read_array()?)) } else { None };
+        let expires_at_ms = if flags & 2 == 2 { Some(u64::from_be_bytes(reader.read_array()?)) } else { None };
         let leases_returnable = flags & 4 == 4;
-        let [count] = reader.take()?;
+        let [count] = reader.read_array()?;
         let mut rights = BTreeMap::new();
         for _ in 0..count {
-            rights.insert(UserId(reader.take()?), u64::from_be_bytes(reader.take()?));
+            rights.insert(UserId(reader.read_array()?), u64::from_be_bytes(reader.read_array()?));
         }
-        let media_type = reader.text()?;
-        let name = reader.text()?;
-        let complete = reader.0.is_empty() && rights.len() == usize::from(count) && rights.len() <= MOST_RIGHTS;
-        let terms = Terms { owner, rights, expires_at_ms, leases_returnable };
-        complete.then_some(Wrap { data_key, terms, media_type, name })
+        let media_type = reader.read_string()?;
+        let name = reader.read_string()?;
+        let is_valid = reader.0.is_empty() && rights.len() == usize::from(count) && rights.len() <= MAX_RIGHTS;
+        let terms = AccessTerms { owner, rights, expires_at_ms, leases_returnable };
+        is_valid.then_some(Wrap { data_key, terms, media_type, name })
     }
 }
 
-struct Reader<'a>(&'a [u8]);
+struct ByteReader<'a>(&'a [u8]);
 
-impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk::<N>()?;
+impl ByteReader<'_> {
+    fn read_array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (bytes, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
-        Some(*taken)
+        Some(*bytes)
     }
 
-    fn text(&mut self) -> Option<String> {
-        let [length] = self.take()?;
-        let (taken, rest) = self.0.split_at_checked(usize::from(length))?;
+    fn read_string(&mut self) -> Option<String> {
+        let [length] = self.read_array()?;
+        let (bytes, rest) = self.0.split_at_checked(usize::from(length))?;
         self.0 = rest;
-        String::from_utf8(taken.to_vec()).ok()
+        String::from_utf8(bytes.to_vec()).ok()
     }
 }
 
-fn wrap_key(cluster_key: &ClusterKey, image_nonce: &ImageNonce) -> (LessSafeKey, Nonce) {
-    derive(cluster_key.secret_bytes(), &image_nonce.0, b"image-cloud wrap v1")
+fn derive_wrap_key(cluster_key: &ClusterKey, image_nonce: &ImageNonce) -> (LessSafeKey, Nonce) {
+    derive_key_and_nonce(cluster_key.secret_bytes(), &image_nonce.0, b"image-cloud wrap v1")
 }
 
 /// Derives a key for AES-256-GCM and its 96-bit nonce with HKDF-SHA256 (RFC 5869).
-fn derive(secret: &[u8; 32], salt: &[u8; 32], purpose: &[u8]) -> (LessSafeKey, Nonce) {
+fn derive_key_and_nonce(secret: &[u8; 32], salt: &[u8; 32], info: &[u8]) -> (LessSafeKey, Nonce) {
     struct KeyAndNonce;
     impl hkdf::KeyType for KeyAndNonce {
         fn len(&self) -> usize {
@@ -309,7 +310,7 @@ fn derive(secret: &[u8; 32], salt: &[u8; 32], purpose: &[u8]) -> (LessSafeKey, N
     let mut bytes = [0; 44];
     Salt::new(HKDF_SHA256, salt)
         .extract(secret)
-        .expand(&[purpose], KeyAndNonce)
+        .expand(&[info], KeyAndNonce)
         .and_then(|output| output.fill(&mut bytes))
         .expect("44 bytes are fewer than the 8,160 that HKDF-SHA256 gives");
     let (key, nonce) = bytes.split_at(32);

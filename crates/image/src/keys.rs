@@ -18,7 +18,7 @@ impl ClusterKey {
 
     /// Returns the key ID: eight bytes that reveal nothing about the key.
     pub fn id(&self) -> KeyId {
-        KeyId::of(&self.0)
+        KeyId::from_key(&self.0)
     }
 
     /// Returns the raw key. Store it only where its owner alone can read it.
@@ -57,8 +57,8 @@ impl KeyRing {
 
     /// Returns all keys that can unseal, the current key first.
     pub fn keys(&self) -> impl Iterator<Item = &ClusterKey> {
-        let all = std::iter::once(&self.current).chain(self.old.values().filter(|key| **key != self.current));
-        all.filter(|key| !self.retired.contains(&key.id()))
+        let keys = std::iter::once(&self.current).chain(self.old.values().filter(|key| **key != self.current));
+        keys.filter(|key| !self.retired.contains(&key.id()))
     }
 
     /// Looks up a key by ID.
@@ -69,9 +69,9 @@ impl KeyRing {
         if self.retired.contains(&id) {
             return Err(ImageError::RetiredKey { key: id });
         }
-        let own = self.current.id();
-        let found = if id == own { Some(&self.current) } else { self.old.get(&id) };
-        found.ok_or(ImageError::WrongKey { file: id, own })
+        let current_id = self.current.id();
+        let key = if id == current_id { Some(&self.current) } else { self.old.get(&id) };
+        key.ok_or(ImageError::WrongKey { file: id, own: current_id })
     }
 }
 
@@ -84,7 +84,7 @@ impl From<ClusterKey> for KeyRing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::header::{DataKey, Header, Terms, Wrap};
+    use crate::header::{AccessTerms, DataKey, Header, Wrap};
     use crate::limits::Limits;
 
     fn key(seed: u8) -> ClusterKey {
@@ -92,14 +92,18 @@ mod tests {
     }
 
     fn header(key: &ClusterKey) -> Header {
-        let wrap =
-            Wrap { data_key: DataKey([9; 32]), terms: Terms::default(), media_type: String::new(), name: "cat".into() };
+        let wrap = Wrap {
+            data_key: DataKey([9; 32]),
+            terms: AccessTerms::default(),
+            media_type: String::new(),
+            name: "cat".into(),
+        };
         let (cluster, nonce) = (ClusterId([1; 32]), ImageNonce([2; 32]));
         Header::create(&wrap, key, cluster, nonce, 5, &Limits::default()).unwrap()
     }
 
     #[test]
-    fn old_keys_open_images_and_retired_keys_are_refused() {
+    fn old_keys_are_accepted_and_retired_keys_are_rejected() {
         let ring = KeyRing::new(key(3), [key(2), key(1)], [key(1).id(), key(7).id()].into());
         for seed in [3, 2] {
             assert_eq!(ring.open(&header(&key(seed))).unwrap().name, "cat", "key {seed}");
@@ -109,14 +113,14 @@ mod tests {
             assert_eq!(error, ImageError::RetiredKey { key: key(seed).id() });
             assert!(error.to_string().contains(&format!("{}, which was retired", key(seed).id())), "{error}");
         }
-        let stranger = ring.open(&header(&key(8))).unwrap_err();
-        assert_eq!(stranger, ImageError::WrongKey { file: key(8).id(), own: key(3).id() });
-        let opening: Vec<KeyId> = ring.keys().map(ClusterKey::id).collect();
-        assert_eq!(opening, [key(3).id(), key(2).id()]);
+        let unknown_key_error = ring.open(&header(&key(8))).unwrap_err();
+        assert_eq!(unknown_key_error, ImageError::WrongKey { file: key(8).id(), own: key(3).id() });
+        let usable_ids: Vec<KeyId> = ring.keys().map(ClusterKey::id).collect();
+        assert_eq!(usable_ids, [key(3).id(), key(2).id()]);
     }
 
     #[test]
-    fn a_retired_key_opens_nothing_even_if_it_is_current() {
+    fn retired_key_is_rejected_even_if_current() {
         let ring = KeyRing::new(key(3), [key(3)], [key(3).id()].into());
         assert_eq!(ring.open(&header(&key(3))), Err(ImageError::RetiredKey { key: key(3).id() }));
         assert_eq!(ring.keys().count(), 0);

@@ -5,11 +5,11 @@
 pub(crate) const WIDTHS: [u32; 11] = [512, 720, 1024, 1440, 2048, 2880, 4096, 5760, 8192, 11_584, 16_384];
 
 /// The first four bytes of the locator, which identify a sealed image.
-pub(crate) const LOCATOR: [u8; 4] = *b"ICs1";
+pub(crate) const LOCATOR_MAGIC: [u8; 4] = *b"ICs1";
 
 /// Encodes the eight-byte locator: the magic, followed by the banner height in rows.
-pub(crate) fn locator(banner_rows: u32) -> [u8; 8] {
-    let [a, b, c, d] = LOCATOR;
+pub(crate) fn encode_locator(banner_rows: u32) -> [u8; 8] {
+    let [a, b, c, d] = LOCATOR_MAGIC;
     let [e, f, g, h] = banner_rows.to_be_bytes();
     [a, b, c, d, e, f, g, h]
 }

@@ -59,6 +59,7 @@ pub mod buffer_pool;
 mod carrier;
 pub mod cover;
 mod decode;
+mod deprecated;
 pub mod encrypt;
 pub mod error;
 pub mod file_name;
@@ -77,20 +78,21 @@ pub mod synthetic_photo;
 mod task;
 pub mod unseal;
 
-pub use buffer_pool::Scratch;
+pub use buffer_pool::BufferPool;
 pub use cover::Cover;
 pub use encrypt::{decrypt_image, encrypt_image};
 pub use error::ImageError;
 pub use file_name::safe_file_name;
 pub use format::Format;
-pub use header::{DataKey, Header, PublicPart, Terms, Wrap};
+pub use header::{AccessTerms, DataKey, Header, PublicHeader, Wrap};
 pub use keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
-pub use label::{Capacity, capacity, decoded_bytes, label, read_label};
+pub use label::{LabelCapacity, capacity, estimate_label_memory, label, read_label};
 pub use limits::Limits;
-pub use probe::{Probe, damage, probe};
-pub use resize::{Preview, preview, smaller};
-pub use seal::{SealKeys, SealOptions, seal, seal_under, sealing_bytes};
-pub use task::Task;
+pub use probe::{ImageInfo, detect_corruption, probe};
+pub use resize::{PreviewKind, downscale, preview};
+pub use seal::{SealKeys, SealOptions, estimate_seal_memory, seal, seal_with_header};
+pub use task::ImageTask;
 pub use unseal::{
-    Inspection, Unsealed, begins_locked, check_whole, header_of, inspect, unseal, unseal_under, unseal_with,
+    SealedImageInfo, UnsealedImage, check_integrity, has_sealed_prefix, inspect, read_header, unseal,
+    unseal_with_data_key, unseal_with_key_ring,
 };

@@ -35,39 +35,39 @@ impl Default for Limits {
 
 impl Limits {
     /// Creates limits from configuration values, given in MiB and megapixels.
-    pub fn configured(original_mib: u64, sealed_mib: u64, megapixels: u64, side: u32) -> Self {
+    pub fn from_config(original_mib: u64, sealed_mib: u64, megapixels: u64, side: u32) -> Self {
         let (original_bytes, sealed_bytes) = (original_mib << 20, sealed_mib << 20);
         Limits { original_bytes, sealed_bytes, pixels: megapixels * 1_000_000, side, ..Limits::default() }
     }
 
     /// Returns the maximum size of any input or output file. A labeled photo can be nearly as large as its raw samples,
     /// of which there are up to four per pixel.
-    pub fn file_bytes(&self) -> u64 {
+    pub fn max_file_bytes(&self) -> u64 {
         self.original_bytes.max(self.sealed_bytes).max(4 * self.pixels)
     }
 
     /// Rejects an original that exceeds the size limit.
     pub fn check_original(&self, bytes: usize) -> Result<(), ImageError> {
-        check("picture", bytes as u64, self.original_bytes)
+        check_size("picture", bytes as u64, self.original_bytes)
     }
 
     pub(crate) fn check_sealed(&self, bytes: u64) -> Result<(), ImageError> {
-        check("locked file", bytes, self.sealed_bytes)
+        check_size("locked file", bytes, self.sealed_bytes)
     }
 
-    pub(crate) fn check_labelled(&self, bytes: u64) -> Result<(), ImageError> {
-        check("labelled picture", bytes, self.file_bytes())
+    pub(crate) fn check_labeled(&self, bytes: u64) -> Result<(), ImageError> {
+        check_size("labelled picture", bytes, self.max_file_bytes())
     }
 
     pub(crate) fn check_pixels(&self, width: u32, height: u32) -> Result<(), ImageError> {
-        let too_long = width > self.side || height > self.side;
-        if too_long || u64::from(width) * u64::from(height) > self.pixels {
+        let is_side_too_long = width > self.side || height > self.side;
+        if is_side_too_long || u64::from(width) * u64::from(height) > self.pixels {
             return Err(ImageError::TooManyPixels { width, height, pixels: self.pixels, side: self.side });
         }
         Ok(())
     }
 }
 
-fn check(what: &'static str, have: u64, limit: u64) -> Result<(), ImageError> {
-    if have > limit { Err(ImageError::TooLarge { what, have, limit }) } else { Ok(()) }
+fn check_size(subject: &'static str, size: u64, limit: u64) -> Result<(), ImageError> {
+    if size > limit { Err(ImageError::TooLarge { what: subject, have: size, limit }) } else { Ok(()) }
 }

@@ -6,9 +6,9 @@
 use multiversion::multiversion;
 
 /// Selects the least significant bit of each byte.
-const LOWEST: u64 = 0x0101_0101_0101_0101;
+const LSB_MASK: u64 = 0x0101_0101_0101_0101;
 /// Has bits 0, 9, 18 … 63 set. Multiplying by it packs the low bits of eight bytes into one byte, MSB first.
-const GATHER: u64 = 0x8040_2010_0804_0201;
+const GATHER_MULTIPLIER: u64 = 0x8040_2010_0804_0201;
 
 /// Fills `data` from the least significant bits of `samples`, one bit per sample, MSB first.
 ///
@@ -21,13 +21,13 @@ pub fn extract_bits(samples: &[u8], data: &mut [u8]) {
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl+bmi2", "x86_64+avx2+bmi2"))]
 fn extract_bits_kernel(samples: &[u8], data: &mut [u8]) {
-    for (eight, byte) in samples.as_chunks::<8>().0.iter().zip(data) {
-        *byte = ((u64::from_le_bytes(*eight) & LOWEST).wrapping_mul(GATHER) >> 56) as u8;
+    for (sample_group, byte) in samples.as_chunks::<8>().0.iter().zip(data) {
+        *byte = ((u64::from_le_bytes(*sample_group) & LSB_MASK).wrapping_mul(GATHER_MULTIPLIER) >> 56) as u8;
     }
 }
 
 /// The high nibble of every sample in the data area, which makes it nearly black.
-pub const DATA_AREA: u8 = 0x20;
+pub const DATA_AREA_HIGH_NIBBLE: u8 = 0x20;
 
 /// Writes `data` as data area samples, four bits per sample, high nibble first.
 ///
@@ -40,12 +40,12 @@ pub fn write_nibbles(samples: &mut [u8], data: &[u8]) {
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl+bmi2", "x86_64+avx2+bmi2"))]
 fn write_nibbles_kernel(samples: &mut [u8], data: &[u8]) {
-    for (eight, four) in samples.as_chunks_mut::<8>().0.iter_mut().zip(data.as_chunks::<4>().0) {
-        let mut spread = u64::from(u32::from_le_bytes(*four));
+    for (sample_group, byte_group) in samples.as_chunks_mut::<8>().0.iter_mut().zip(data.as_chunks::<4>().0) {
+        let mut spread = u64::from(u32::from_le_bytes(*byte_group));
         spread = (spread | spread << 16) & 0x0000_ffff_0000_ffff;
         spread = (spread | spread << 8) & 0x00ff_00ff_00ff_00ff;
         spread = (spread >> 4 | spread << 8) & 0x0f0f_0f0f_0f0f_0f0f;
-        *eight = (spread | u64::from_ne_bytes([DATA_AREA; 8])).to_le_bytes();
+        *sample_group = (spread | u64::from_ne_bytes([DATA_AREA_HIGH_NIBBLE; 8])).to_le_bytes();
     }
 }
 
@@ -60,12 +60,12 @@ pub fn read_nibbles(samples: &[u8], data: &mut [u8]) {
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl+bmi2", "x86_64+avx2+bmi2"))]
 fn read_nibbles_kernel(samples: &[u8], data: &mut [u8]) {
-    for (eight, four) in samples.as_chunks::<8>().0.iter().zip(data.as_chunks_mut::<4>().0) {
-        let nibbles = u64::from_le_bytes(*eight) & 0x0f0f_0f0f_0f0f_0f0f;
+    for (sample_group, byte_group) in samples.as_chunks::<8>().0.iter().zip(data.as_chunks_mut::<4>().0) {
+        let nibbles = u64::from_le_bytes(*sample_group) & 0x0f0f_0f0f_0f0f_0f0f;
         let mut packed = (nibbles << 4 | nibbles >> 8) & 0x00ff_00ff_00ff_00ff;
         packed = (packed | packed >> 8) & 0x0000_ffff_0000_ffff;
         packed |= packed >> 16;
-        *four = (packed as u32).to_le_bytes();
+        *byte_group = (packed as u32).to_le_bytes();
     }
 }
 
@@ -74,13 +74,13 @@ mod tests {
     use super::*;
 
     /// Returns deterministic pseudorandom bytes.
-    fn bytes(length: usize) -> Vec<u8> {
+    fn pseudorandom_bytes(length: usize) -> Vec<u8> {
         (0..length as u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 13) as u8).collect()
     }
 
     #[test]
-    fn bits_are_read_most_significant_first_from_the_lowest_bits() {
-        let samples = bytes(8 * 37 + 5);
+    fn bits_are_extracted_msb_first() {
+        let samples = pseudorandom_bytes(8 * 37 + 5);
         let mut data = vec![0; 37];
         extract_bits(&samples, &mut data);
         for (index, byte) in data.iter().enumerate() {
@@ -90,25 +90,25 @@ mod tests {
     }
 
     #[test]
-    fn the_documented_8_by_8_example_holds() {
+    fn documented_8x8_example_decodes() {
         let rows = ["00000000", "00000000", "00000000", "00000011", "01111011", "01111101", "01111000", "00000000"];
         let samples: Vec<u8> = rows.concat().bytes().map(|bit| 0x80 | bit & 1).collect();
-        let mut found = [0; 7];
-        extract_bits(&samples, &mut found);
-        assert_eq!(found, [0, 0, 0, 3, b'{', b'}', b'x']);
+        let mut extracted = [0; 7];
+        extract_bits(&samples, &mut extracted);
+        assert_eq!(extracted, [0, 0, 0, 3, b'{', b'}', b'x']);
     }
 
     #[test]
-    fn nibbles_round_trip_whatever_the_upper_bits_are() {
-        let data = bytes(4 * 41);
+    fn nibbles_round_trip_regardless_of_high_bits() {
+        let data = pseudorandom_bytes(4 * 41);
         let mut samples = vec![0xff; 2 * data.len()];
         write_nibbles(&mut samples, &data);
         for (pair, byte) in samples.chunks(2).zip(&data) {
             assert_eq!(pair, [0x20 | byte >> 4, 0x20 | byte & 15]);
         }
         samples.iter_mut().enumerate().for_each(|(index, sample)| *sample ^= (index as u8) << 4);
-        let mut back = vec![0; data.len()];
-        read_nibbles(&samples, &mut back);
-        assert_eq!(back, data);
+        let mut decoded = vec![0; data.len()];
+        read_nibbles(&samples, &mut decoded);
+        assert_eq!(decoded, data);
     }
 }

@@ -6,35 +6,35 @@ use image::imageops::FilterType;
 use image::{DynamicImage, GrayImage, ImageEncoder, RgbImage, RgbaImage};
 use serde::{Deserialize, Serialize};
 
-use crate::buffer_pool::Scratch;
-use crate::decode::{Decoded, damaged, decode};
+use crate::buffer_pool::BufferPool;
+use crate::decode::{DecodedImage, corruption_error, decode};
 use crate::error::ImageError;
 use crate::limits::Limits;
 use crate::probe::probe;
 
 /// Maximum width or height of a downscaled copy, in pixels. Larger than most screens.
-pub const SIDE: u32 = 2560;
+pub const MAX_SIDE: u32 = 2560;
 
 /// JPEG quality of a downscaled copy, out of 100.
-const QUALITY: u8 = 85;
+const JPEG_QUALITY: u8 = 85;
 const PREVIEW_QUALITY: u8 = 70;
 
 /// The level of detail in a preview.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Preview {
+pub enum PreviewKind {
     /// Shows only brightness and colors.
     Blurred,
     /// Shows recognizable content.
     Sharp,
 }
 
-impl Preview {
+impl PreviewKind {
     /// Returns the maximum width or height, in pixels.
-    const fn side(self) -> u32 {
+    const fn max_side(self) -> u32 {
         match self {
-            Preview::Blurred => 16,
-            Preview::Sharp => 480,
+            PreviewKind::Blurred => 16,
+            PreviewKind::Sharp => 480,
         }
     }
 }
@@ -43,59 +43,60 @@ impl Preview {
 ///
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
-pub fn smaller(file: &[u8], limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
-    copy(file, SIDE, QUALITY, limits)
+pub fn downscale(file: &[u8], limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
+    resize_to_jpeg(file, MAX_SIDE, JPEG_QUALITY, limits)
 }
 
-/// Creates a JPEG preview. Returns `None` in the same cases as [`smaller`].
+/// Creates a JPEG preview. Returns `None` in the same cases as [`downscale`].
 ///
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
-pub fn preview(file: &[u8], kind: Preview, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
-    copy(file, kind.side(), PREVIEW_QUALITY, limits)
+pub fn preview(file: &[u8], kind: PreviewKind, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
+    resize_to_jpeg(file, kind.max_side(), PREVIEW_QUALITY, limits)
 }
 
-fn copy(file: &[u8], side: u32, quality: u8, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
-    let probed = match probe(file, limits) {
+fn resize_to_jpeg(file: &[u8], max_side: u32, quality: u8, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
+    let image_info = match probe(file, limits) {
         Err(ImageError::NotDecoded { .. }) => return Ok(None),
-        probed => probed?,
+        image_info => image_info?,
     };
-    if probed.animated {
+    if image_info.animated {
         return Ok(None);
     }
-    let Decoded { info, samples, .. } = match decode(file, &probed, limits, &mut Scratch::new(0)) {
+    let DecodedImage { info, samples, .. } = match decode(file, &image_info, limits, &mut BufferPool::new(0)) {
         Err(ImageError::NotDecoded { .. }) => return Ok(None),
-        decoded => decoded?.with_8_bits(),
+        decoded => decoded?.into_8_bit(),
     };
     let (width, height) = (info.width, info.height);
-    let picture = match info.color_type.samples() {
+    let pixels = match info.color_type.samples() {
         1 => GrayImage::from_raw(width, height, samples).map(DynamicImage::ImageLuma8),
         2 => image::GrayAlphaImage::from_raw(width, height, samples).map(DynamicImage::ImageLumaA8),
         3 => RgbImage::from_raw(width, height, samples).map(DynamicImage::ImageRgb8),
         _ => RgbaImage::from_raw(width, height, samples).map(DynamicImage::ImageRgba8),
     };
-    let picture = picture.ok_or_else(|| damaged(probed.format, &"it is not as large as its header says"))?;
-    let picture = if width.max(height) > side { picture.resize(side, side, FilterType::Triangle) } else { picture };
-    let picture = if picture.color().has_alpha() { on_white(&picture.to_rgba8()) } else { picture };
-    let mut copy = Vec::new();
-    let mut encoder = JpegEncoder::new_with_quality(&mut copy, quality);
-    if let Some(profile) = info.icc_profile.filter(|_| side == SIDE) {
+    let pixels = pixels.ok_or_else(|| corruption_error(image_info.format, &"it is not as large as its header says"))?;
+    let pixels =
+        if width.max(height) > max_side { pixels.resize(max_side, max_side, FilterType::Triangle) } else { pixels };
+    let pixels = if pixels.color().has_alpha() { flatten_on_white(&pixels.to_rgba8()) } else { pixels };
+    let mut output = Vec::new();
+    let mut encoder = JpegEncoder::new_with_quality(&mut output, quality);
+    if let Some(profile) = info.icc_profile.filter(|_| max_side == MAX_SIDE) {
         // Omitting the profile only reduces color accuracy, so previews do without it.
         let _ = encoder.set_icc_profile(profile.into_owned());
     }
-    picture.write_with_encoder(encoder).map_err(|error| damaged(probed.format, &error))?;
-    Ok(Some(copy))
+    pixels.write_with_encoder(encoder).map_err(|error| corruption_error(image_info.format, &error))?;
+    Ok(Some(output))
 }
 
 /// Composites the image onto a white background, because JPEG has no transparency.
-fn on_white(picture: &RgbaImage) -> DynamicImage {
-    let mix = |sample: u8, alpha: u8| {
+fn flatten_on_white(pixels: &RgbaImage) -> DynamicImage {
+    let blend = |sample: u8, alpha: u8| {
         let (sample, alpha) = (u16::from(sample), u16::from(alpha));
         ((sample * alpha + 255 * (255 - alpha)) / 255) as u8
     };
-    let opaque = RgbImage::from_fn(picture.width(), picture.height(), |x, y| {
-        let [red, green, blue, alpha] = picture.get_pixel(x, y).0;
-        image::Rgb([red, green, blue].map(|sample| mix(sample, alpha)))
+    let opaque = RgbImage::from_fn(pixels.width(), pixels.height(), |x, y| {
+        let [red, green, blue, alpha] = pixels.get_pixel(x, y).0;
+        image::Rgb([red, green, blue].map(|sample| blend(sample, alpha)))
     });
     DynamicImage::ImageRgb8(opaque)
 }
@@ -105,14 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_copy_is_scaled_down_and_has_no_exif_data() {
+    fn downscaled_copy_has_no_exif() {
         let mut jpeg = Vec::new();
         JpegEncoder::new(&mut jpeg).encode_image(&RgbImage::new(3000, 10)).unwrap();
         let exif = b"\xff\xe1\0\x1eExif\0\0MM\0*\0\0\0\x08\0\0\0\0\0\0location";
         let original = [&jpeg[..2], exif, &jpeg[2..]].concat();
-        let copy = smaller(&original, &Limits::default()).unwrap().unwrap();
-        assert_eq!(probe(&copy, &Limits::default()).unwrap().width, SIDE);
-        let text = String::from_utf8_lossy(&copy);
+        let downscaled = downscale(&original, &Limits::default()).unwrap().unwrap();
+        assert_eq!(probe(&downscaled, &Limits::default()).unwrap().width, MAX_SIDE);
+        let text = String::from_utf8_lossy(&downscaled);
         assert!(!text.contains("Exif") && !text.contains("location"));
     }
 }

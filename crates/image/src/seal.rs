@@ -1,16 +1,16 @@
 //! Sealing: encrypts the original file and embeds it in a cover image.
 
 use aws_lc_rs::aead::Aad;
-use image_cloud_base::protocol::job::SealForm;
+use image_cloud_base::protocol::job::SealFormat;
 
-use crate::buffer_pool::Scratch;
-use crate::carrier::plan;
-use crate::carrier::write::{bound, write};
+use crate::buffer_pool::BufferPool;
+use crate::carrier::plan_layout;
+use crate::carrier::write::{max_file_bytes, write_carrier};
 use crate::cover::Cover;
 use crate::error::ImageError;
 use crate::file_name::base_name;
 use crate::format::Format;
-use crate::header::{DataKey, Header, LONGEST_NAME, TAG_BYTES, Terms, Wrap};
+use crate::header::{AccessTerms, DataKey, Header, MAX_NAME_BYTES, TAG_BYTES, Wrap};
 use crate::keys::{ClusterId, ClusterKey, ImageNonce};
 use crate::limits::Limits;
 
@@ -33,15 +33,15 @@ pub struct SealOptions {
     /// The visible cover image.
     pub cover: Cover,
     /// The output format.
-    pub form: SealForm,
+    pub form: SealFormat,
     /// The access terms.
-    pub terms: Terms,
+    pub terms: AccessTerms,
 }
 
 impl Default for SealOptions {
     /// No owner, the compact format and the Access Denied banner.
     fn default() -> Self {
-        SealOptions { cover: Cover::access_denied(), form: SealForm::Compact, terms: Terms::default() }
+        SealOptions { cover: Cover::access_denied(), form: SealFormat::Compact, terms: AccessTerms::default() }
     }
 }
 
@@ -57,13 +57,13 @@ pub fn seal(
     keys: &SealKeys,
     options: &SealOptions,
     limits: &Limits,
-    scratch: &mut Scratch,
+    scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     limits.check_original(original.len())?;
-    let format = Format::of(original).ok_or_else(|| ImageError::no_picture(original))?;
-    let name = file_name(name);
-    if name.len() > LONGEST_NAME {
-        return Err(ImageError::NameTooLong { have: name.len(), limit: LONGEST_NAME });
+    let format = Format::detect(original).ok_or_else(|| ImageError::unrecognized_format(original))?;
+    let name = sanitize_name(name);
+    if name.len() > MAX_NAME_BYTES {
+        return Err(ImageError::NameTooLong { have: name.len(), limit: MAX_NAME_BYTES });
     }
     let wrap = Wrap {
         data_key: keys.data_key.clone(),
@@ -73,7 +73,7 @@ pub fn seal(
     };
     let payload_bytes = original.len() as u64;
     let header = Header::create(&wrap, &keys.cluster_key, keys.cluster_id, keys.image_nonce, payload_bytes, limits)?;
-    seal_under(original, &header, &keys.data_key, options, limits, scratch)
+    seal_with_header(original, &header, &keys.data_key, options, limits, scratch)
 }
 
 /// Encrypts `original` under an existing header and writes the sealed image. This step needs no cluster key.
@@ -82,62 +82,62 @@ pub fn seal(
 /// # Errors
 /// [`ImageError::TooLarge`], [`ImageError::TooManyPixels`], or [`ImageError::Tampered`] if the header specifies a
 /// different payload length.
-pub fn seal_under(
+pub fn seal_with_header(
     original: &[u8],
     header: &Header,
     data_key: &DataKey,
     options: &SealOptions,
     limits: &Limits,
-    scratch: &mut Scratch,
+    scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     limits.check_original(original.len())?;
     if header.public.payload_bytes != original.len() as u64 {
         return Err(ImageError::Tampered { part: "header" });
     }
-    let head = header.as_bytes();
-    let (layout, banner) = plan(head.len() + original.len() + TAG_BYTES, &options.cover, limits)?;
-    if options.form == SealForm::Stored {
-        limits.check_sealed(bound(&layout, banner, options.form) as u64)?;
+    let header_bytes = header.as_bytes();
+    let (layout, banner) = plan_layout(header_bytes.len() + original.len() + TAG_BYTES, &options.cover, limits)?;
+    if options.form == SealFormat::Stored {
+        limits.check_sealed(max_file_bytes(&layout, banner, options.form) as u64)?;
     }
 
     let mut data = scratch.take(layout.data_bytes());
-    encrypt(original, header, data_key, &mut data);
-    let file = write(&data, &layout, banner, options.form, scratch);
-    scratch.give_back(data);
+    fill_data_area(original, header, data_key, &mut data);
+    let file = write_carrier(&data, &layout, banner, options.form, scratch);
+    scratch.recycle(data);
     limits.check_sealed(file.len() as u64)?;
     Ok(file)
 }
 
 /// Encrypts `original` under an existing header, without the PNG container. Returns the header, ciphertext and tag.
-pub fn without_cover(original: &[u8], header: &Header, data_key: &DataKey) -> Vec<u8> {
+pub fn seal_without_cover(original: &[u8], header: &Header, data_key: &DataKey) -> Vec<u8> {
     let mut data = vec![0; header.as_bytes().len() + original.len() + TAG_BYTES];
-    encrypt(original, header, data_key, &mut data);
+    fill_data_area(original, header, data_key, &mut data);
     data
 }
 
 /// Returns an upper bound on the memory that [`seal()`] needs, in bytes, excluding the original and the banner.
-pub fn sealing_bytes(original_bytes: u64) -> u64 {
+pub fn estimate_seal_memory(original_bytes: u64) -> u64 {
     // The ciphertext, its samples at twice that size, and 1 MiB for the header and the last row.
     3 * original_bytes + (1 << 20)
 }
 
 /// Fills the data area with the header, ciphertext, tag and zero padding.
-fn encrypt(original: &[u8], header: &Header, data_key: &DataKey, data: &mut [u8]) {
-    let (head, rest) = data.split_at_mut(header.as_bytes().len());
-    let (encrypted, rest) = rest.split_at_mut(original.len());
+fn fill_data_area(original: &[u8], header: &Header, data_key: &DataKey, data: &mut [u8]) {
+    let (header_bytes, rest) = data.split_at_mut(header.as_bytes().len());
+    let (ciphertext, rest) = rest.split_at_mut(original.len());
     let (tag, padding) = rest.split_at_mut(TAG_BYTES);
-    head.copy_from_slice(header.as_bytes());
-    let (key, nonce) = header.payload_key(data_key);
-    key.seal_out_of_place_scatter(nonce, Aad::from(header.as_bytes()), original, encrypted, &[], tag)
+    header_bytes.copy_from_slice(header.as_bytes());
+    let (key, nonce) = header.derive_payload_key(data_key);
+    key.seal_out_of_place_scatter(nonce, Aad::from(header.as_bytes()), original, ciphertext, &[], tag)
         .expect("AES-GCM seals anything shorter than 64 GiB, and the lengths fit");
     padding.fill(0);
 }
 
 /// Sanitizes a name for storage in a header or for display: returns the last path component, without control or
 /// bidirectional characters. Use [`safe_file_name`](crate::safe_file_name) when creating a file.
-pub fn file_name(name: &str) -> String {
-    let clean = base_name(name);
-    if clean.chars().all(|letter| letter == '.') { "image".to_owned() } else { clean }
+pub fn sanitize_name(name: &str) -> String {
+    let sanitized = base_name(name);
+    if sanitized.chars().all(|ch| ch == '.') { "image".to_owned() } else { sanitized }
 }
 
 #[cfg(test)]
@@ -145,8 +145,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_locked_name_cannot_lead_out_of_the_directory() {
-        for (given, kept) in [
+    fn sanitized_name_prevents_path_traversal() {
+        for (input, expected) in [
             ("cat.jpg", "cat.jpg"),
             ("../../etc/passwd", "passwd"),
             ("C:\\cat.jpg", "cat.jpg"),
@@ -155,7 +155,7 @@ mod tests {
             ("", "image"),
             ("a\u{1b}[2Jb\n.png", "a[2Jb.png"),
         ] {
-            assert_eq!(file_name(given), kept);
+            assert_eq!(sanitize_name(input), expected);
         }
     }
 }

@@ -17,7 +17,7 @@ pub use image::ImageError as EncodingError;
 
 /// A generated image file.
 #[derive(Clone, Debug)]
-pub struct Photograph {
+pub struct SyntheticPhoto {
     /// JPEG or PNG.
     pub format: Format,
     /// Width and height in pixels.
@@ -39,18 +39,18 @@ const FORMATS_AND_SIZES: [(Format, u32, u32); 8] = [
 ];
 
 /// Generates eight images from a seed.
-pub fn photographs(seed: u64) -> Result<Vec<Photograph>, EncodingError> {
-    let mut generator = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let make = |(format, width, height)| {
-        let picture = paint(width, height, &mut generator);
+pub fn generate_photos(seed: u64) -> Result<Vec<SyntheticPhoto>, EncodingError> {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let generate = |(format, width, height)| {
+        let canvas = render(width, height, &mut rng);
         let mut file = Cursor::new(Vec::new());
         match format {
-            Format::Jpeg => picture.write_with_encoder(JpegEncoder::new_with_quality(&mut file, 94))?,
-            _ => picture.write_to(&mut file, ImageFormat::Png)?,
+            Format::Jpeg => canvas.write_with_encoder(JpegEncoder::new_with_quality(&mut file, 94))?,
+            _ => canvas.write_to(&mut file, ImageFormat::Png)?,
         }
-        Ok(Photograph { format, size: (width, height), bytes: file.into_inner() })
+        Ok(SyntheticPhoto { format, size: (width, height), bytes: file.into_inner() })
     };
-    FORMATS_AND_SIZES.into_iter().map(make).collect()
+    FORMATS_AND_SIZES.into_iter().map(generate).collect()
 }
 
 /// A soft-edged disc, standing in for a hill, a sun or a face.
@@ -58,59 +58,62 @@ struct Disc {
     x: f32,
     y: f32,
     radius: f32,
-    colour: [f32; 3],
+    color: [f32; 3],
 }
 
-fn paint(width: u32, height: u32, generator: &mut Xoshiro256PlusPlus) -> RgbImage {
-    let mut colour = |darkest: f32, lightest: f32| [(); 3].map(|()| generator.random_range(darkest..lightest));
-    let corners = [colour(90.0, 240.0), colour(90.0, 240.0), colour(20.0, 160.0), colour(20.0, 160.0)];
-    let colours: Vec<[f32; 3]> = (0..12).map(|_| colour(10.0, 245.0)).collect();
+fn render(width: u32, height: u32, rng: &mut Xoshiro256PlusPlus) -> RgbImage {
+    let mut random_color = |min: f32, max: f32| [(); 3].map(|()| rng.random_range(min..max));
+    let corners =
+        [random_color(90.0, 240.0), random_color(90.0, 240.0), random_color(20.0, 160.0), random_color(20.0, 160.0)];
+    let colors: Vec<[f32; 3]> = (0..12).map(|_| random_color(10.0, 245.0)).collect();
     let (width_f, height_f) = (width as f32, height as f32);
-    let discs: Vec<Disc> = colours
+    let discs: Vec<Disc> = colors
         .into_iter()
-        .map(|colour| Disc {
-            x: generator.random_range(0.0..width_f),
-            y: generator.random_range(0.0..height_f),
-            radius: generator.random_range(0.05..0.3) * height_f,
-            colour,
+        .map(|color| Disc {
+            x: rng.random_range(0.0..width_f),
+            y: rng.random_range(0.0..height_f),
+            radius: rng.random_range(0.05..0.3) * height_f,
+            color,
         })
         .collect();
     let waves: Vec<(f32, f32, f32)> = (0..4)
         .map(|_| {
-            let direction = generator.random_range(0.0..std::f32::consts::TAU);
-            let length = generator.random_range(6.0..60.0);
-            (direction.cos() / length, direction.sin() / length, generator.random_range(1.0..5.0))
+            let direction = rng.random_range(0.0..std::f32::consts::TAU);
+            let wavelength = rng.random_range(6.0..60.0);
+            (direction.cos() / wavelength, direction.sin() / wavelength, rng.random_range(1.0..5.0))
         })
         .collect();
     let mut noise = vec![0u8; width as usize * height as usize];
-    generator.fill_bytes(&mut noise);
+    rng.fill_bytes(&mut noise);
 
     let mut pixels = Vec::with_capacity(noise.len() * 3);
-    for (position, grain) in noise.iter().enumerate() {
-        let x = (position % width as usize) as f32;
-        let y = (position / width as usize) as f32;
-        let (across, down) = (x / width_f, y / height_f);
-        let texture: f32 =
-            waves.iter().map(|(along_x, along_y, height)| (x * along_x + y * along_y).sin() * height).sum();
+    for (index, grain) in noise.iter().enumerate() {
+        let x = (index % width as usize) as f32;
+        let y = (index / width as usize) as f32;
+        let (u, v) = (x / width_f, y / height_f);
+        let texture: f32 = waves
+            .iter()
+            .map(|(frequency_x, frequency_y, amplitude)| (x * frequency_x + y * frequency_y).sin() * amplitude)
+            .sum();
         let mut pixel = [0.0; 3];
         for (channel, value) in pixel.iter_mut().enumerate() {
-            let top = corners[0][channel] * (1.0 - across) + corners[1][channel] * across;
-            let bottom = corners[2][channel] * (1.0 - across) + corners[3][channel] * across;
-            *value = top * (1.0 - down) + bottom * down + texture;
+            let top = corners[0][channel] * (1.0 - u) + corners[1][channel] * u;
+            let bottom = corners[2][channel] * (1.0 - u) + corners[3][channel] * u;
+            *value = top * (1.0 - v) + bottom * v + texture;
         }
         for disc in &discs {
             let distance = ((x - disc.x).powi(2) + (y - disc.y).powi(2)).sqrt();
             // A disc is solid inside, and its edge fades over 2% of the image height.
-            let cover = ((disc.radius - distance) / (height_f / 50.0)).clamp(0.0, 1.0) * 0.85;
-            if cover > 0.0 {
-                for (value, colour) in pixel.iter_mut().zip(disc.colour) {
-                    *value = *value * (1.0 - cover) + (colour + texture) * cover;
+            let opacity = ((disc.radius - distance) / (height_f / 50.0)).clamp(0.0, 1.0) * 0.85;
+            if opacity > 0.0 {
+                for (value, color) in pixel.iter_mut().zip(disc.color) {
+                    *value = *value * (1.0 - opacity) + (color + texture) * opacity;
                 }
             }
         }
         // Sensor noise in the range −5 to 5. Summing two uniform values concentrates it near 0.
-        let brightness = (f32::from(grain & 15) + f32::from(grain >> 4)) / 3.0 - 5.0;
-        pixels.extend(pixel.map(|value| (value + brightness).round().clamp(0.0, 255.0) as u8));
+        let sensor_noise = (f32::from(grain & 15) + f32::from(grain >> 4)) / 3.0 - 5.0;
+        pixels.extend(pixel.map(|value| (value + sensor_noise).round().clamp(0.0, 255.0) as u8));
     }
     RgbImage::from_raw(width, height, pixels).expect("three samples were pushed for every pixel")
 }

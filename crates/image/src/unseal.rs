@@ -1,23 +1,23 @@
 //! Unseals images, and reads the parts of a sealed file that need no key.
 
 use aws_lc_rs::aead::Aad;
-use image_cloud_base::protocol::job::SealForm;
+use image_cloud_base::protocol::job::SealFormat;
 use serde::Serialize;
 
 use crate::carrier::LAYOUT_CHUNK;
-use crate::carrier::read::{Container, is_intact};
-use crate::cover::detect::shows_banner;
+use crate::carrier::read::{Container, has_valid_checksums};
+use crate::cover::detect::contains_banner;
 use crate::error::ImageError;
 use crate::format::Format;
-use crate::header::{DataKey, Header, PUBLIC_BYTES, PublicPart, TAG_BYTES, Terms, Wrap};
+use crate::header::{AccessTerms, DataKey, Header, PUBLIC_HEADER_BYTES, PublicHeader, TAG_BYTES, Wrap};
 use crate::keys::{ClusterKey, KeyRing};
 use crate::limits::Limits;
 use crate::png::{Chunks, SIGNATURE};
-use crate::seal::file_name;
+use crate::seal::sanitize_name;
 
 /// The contents of an unsealed image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unsealed {
+pub struct UnsealedImage {
     /// The original, bit for bit.
     pub original: Vec<u8>,
     /// The original's file name, never a path.
@@ -25,17 +25,17 @@ pub struct Unsealed {
     /// The original's media type.
     pub media_type: String,
     /// The access terms.
-    pub terms: Terms,
+    pub terms: AccessTerms,
 }
 
 /// The properties of a sealed file that are readable without a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Inspection {
+pub struct SealedImageInfo {
     /// The public part of the header.
     #[serde(flatten)]
-    pub public: PublicPart,
+    pub public: PublicHeader,
     /// The data encoding, or `None` if other software re-encoded the file.
-    pub form: Option<SealForm>,
+    pub form: Option<SealFormat>,
     /// Image width, in pixels.
     pub width: u32,
     /// Image height, in pixels.
@@ -50,61 +50,61 @@ pub struct Inspection {
 /// [`ImageError::NotSealed`], [`ImageError::ChangedCopy`], [`ImageError::WrongVersion`], [`ImageError::WrongKey`],
 /// [`ImageError::Tampered`], [`ImageError::Damaged`], [`ImageError::Truncated`], [`ImageError::TooLarge`],
 /// [`ImageError::TooManyPixels`].
-pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<Unsealed, ImageError> {
-    unseal_as(png, limits, |header| header.open(cluster_key))
+pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<UnsealedImage, ImageError> {
+    unseal_inner(png, limits, |header| header.open(cluster_key))
 }
 
 /// Unseals an image with the key from `keys` that its header identifies.
 ///
 /// # Errors
 /// Same as [`unseal`], plus [`ImageError::RetiredKey`].
-pub fn unseal_under(png: &[u8], keys: &KeyRing, limits: &Limits) -> Result<Unsealed, ImageError> {
-    unseal_as(png, limits, |header| keys.open(header))
+pub fn unseal_with_key_ring(png: &[u8], keys: &KeyRing, limits: &Limits) -> Result<UnsealedImage, ImageError> {
+    unseal_inner(png, limits, |header| keys.open(header))
 }
 
-fn unseal_as(
+fn unseal_inner(
     png: &[u8],
     limits: &Limits,
-    open: impl Fn(&Header) -> Result<Wrap, ImageError>,
-) -> Result<Unsealed, ImageError> {
-    let sealed = SealedFile::find(png, limits)?;
-    let wrap = sealed.tell_damage_from_alteration(open(&sealed.header))?;
-    let original = sealed.open(&wrap.data_key, limits)?;
-    Ok(Unsealed { original, name: file_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
+    open_wrap: impl Fn(&Header) -> Result<Wrap, ImageError>,
+) -> Result<UnsealedImage, ImageError> {
+    let sealed = ParsedSeal::parse(png, limits)?;
+    let wrap = sealed.classify_auth_failure(open_wrap(&sealed.header))?;
+    let original = sealed.decrypt_payload(&wrap.data_key, limits)?;
+    Ok(UnsealedImage { original, name: sanitize_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
 }
 
 /// Unseals an image with its data key, as released by a node to a recipient.
 ///
 /// # Errors
 /// Same as [`unseal`], except for wrap errors.
-pub fn unseal_with(png: &[u8], data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
-    SealedFile::find(png, limits)?.open(data_key, limits)
+pub fn unseal_with_data_key(png: &[u8], data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
+    ParsedSeal::parse(png, limits)?.decrypt_payload(data_key, limits)
 }
 
 /// Reads the header of a sealed file. A recipient sends it to a node to request the data key.
 ///
 /// # Errors
 /// Same as [`unseal`], except for errors that require a key to detect.
-pub fn header_of(png: &[u8], limits: &Limits) -> Result<Header, ImageError> {
-    Ok(SealedFile::find(png, limits)?.header)
+pub fn read_header(png: &[u8], limits: &Limits) -> Result<Header, ImageError> {
+    Ok(ParsedSeal::parse(png, limits)?.header)
 }
 
 /// Returns whether a file prefix belongs to a sealed image from this crate's writer. 64 bytes are enough. Looks for the
 /// private layout chunk, which other software drops when re-encoding.
-pub fn begins_locked(beginning: &[u8]) -> bool {
-    beginning.starts_with(&SIGNATURE) && Chunks::new(beginning).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
+pub fn has_sealed_prefix(prefix: &[u8]) -> bool {
+    prefix.starts_with(&SIGNATURE) && Chunks::new(prefix).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
 }
 
 /// Checks a sealed file's integrity as far as possible without a key. Call this first, to avoid spending a view on a
 /// corrupt copy.
 ///
 /// # Errors
-/// Same as [`header_of`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
-pub fn check_whole(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
-    let SealedFile { container, header, .. } = SealedFile::find(png, limits)?;
+/// Same as [`read_header`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
+pub fn check_integrity(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
+    let ParsedSeal { container, header, .. } = ParsedSeal::parse(png, limits)?;
     // A re-encoded file has recomputed checksums, so they prove nothing.
-    if container.form.is_some() && !is_intact(png) {
-        return Err(altered("payload", false));
+    if container.form.is_some() && !has_valid_checksums(png) {
+        return Err(authentication_error("payload", false));
     }
     let data_bytes = header.as_bytes().len() + header.public.payload_bytes as usize + TAG_BYTES;
     if data_bytes > container.layout.data_bytes() { Err(ImageError::Tampered { part: "length" }) } else { Ok(()) }
@@ -113,10 +113,10 @@ pub fn check_whole(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
 /// Reads the public properties of a sealed file.
 ///
 /// # Errors
-/// Same as [`header_of`].
-pub fn inspect(png: &[u8], limits: &Limits) -> Result<Inspection, ImageError> {
-    let SealedFile { container, header, .. } = SealedFile::find(png, limits)?;
-    Ok(Inspection {
+/// Same as [`read_header`].
+pub fn inspect(png: &[u8], limits: &Limits) -> Result<SealedImageInfo, ImageError> {
+    let ParsedSeal { container, header, .. } = ParsedSeal::parse(png, limits)?;
+    Ok(SealedImageInfo {
         public: header.public,
         form: container.form,
         width: container.layout.width,
@@ -126,91 +126,91 @@ pub fn inspect(png: &[u8], limits: &Limits) -> Result<Inspection, ImageError> {
 }
 
 /// A sealed file with its header parsed.
-struct SealedFile<'a> {
+struct ParsedSeal<'a> {
     png: &'a [u8],
     container: Container<'a>,
     header: Header,
     /// The data read so far: the header, and possibly the start of the payload.
-    beginning: Vec<u8>,
+    prefix: Vec<u8>,
 }
 
-impl<'a> SealedFile<'a> {
+impl<'a> ParsedSeal<'a> {
     /// Parses the header, using the fast path for files from this crate's writer and a full decode otherwise.
-    fn find(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
+    fn parse(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
         limits.check_sealed(png.len() as u64)?;
-        if let Some(container) = Container::direct(png, limits)
-            && let Some(Ok(sealed)) = SealedFile::read(png, container, limits)
+        if let Some(container) = Container::parse_native(png, limits)
+            && let Some(Ok(sealed)) = ParsedSeal::read(png, container, limits)
         {
             return Ok(sealed);
         }
-        SealedFile::find_decoded(png, limits)
+        ParsedSeal::parse_reencoded(png, limits)
     }
 
-    fn find_decoded(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
-        let found = Container::decoded(png, limits)
-            .and_then(|container| SealedFile::read(png, container, limits).unwrap_or(Err(ImageError::NotSealed)));
-        match found {
-            Err(ImageError::NotSealed) if shows_banner(png, limits) => Err(ImageError::ChangedCopy),
-            found => found,
+    fn parse_reencoded(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
+        let result = Container::decode_reencoded(png, limits)
+            .and_then(|container| ParsedSeal::read(png, container, limits).unwrap_or(Err(ImageError::NotSealed)));
+        match result {
+            Err(ImageError::NotSealed) if contains_banner(png, limits) => Err(ImageError::ChangedCopy),
+            result => result,
         }
     }
 
     /// Reads the header from a container. Returns `None` if the header's segments are not in the native format.
     fn read(png: &'a [u8], container: Container<'a>, limits: &Limits) -> Option<Result<Self, ImageError>> {
-        let mut beginning = container.beginning(PUBLIC_BYTES)?;
-        let public = match PublicPart::read(&beginning, limits) {
+        let mut prefix = container.read_prefix(PUBLIC_HEADER_BYTES)?;
+        let public = match PublicHeader::read(&prefix, limits) {
             Ok(public) => public,
             Err(error) => return Some(Err(error)),
         };
-        let needed = public.header_bytes as usize;
-        if beginning.len() < needed {
-            let Some(longer) = container.beginning(needed) else {
+        let header_len = public.header_bytes as usize;
+        if prefix.len() < header_len {
+            let Some(extended) = container.read_prefix(header_len) else {
                 return Some(Err(ImageError::Tampered { part: "header" }));
             };
-            beginning = longer;
+            prefix = extended;
         }
-        Some(Header::read(&beginning, limits).map(|header| SealedFile { png, container, header, beginning }))
+        Some(Header::read(&prefix, limits).map(|header| ParsedSeal { png, container, header, prefix }))
     }
 
     /// Classifies an authentication failure: corruption if a checksum is wrong, and tampering otherwise.
-    fn tell_damage_from_alteration<T>(&self, result: Result<T, ImageError>) -> Result<T, ImageError> {
+    fn classify_auth_failure<T>(&self, result: Result<T, ImageError>) -> Result<T, ImageError> {
         match result {
             Err(ImageError::Tampered { part }) => {
-                Err(altered(part, self.container.form.is_none() || is_intact(self.png)))
+                Err(authentication_error(part, self.container.form.is_none() || has_valid_checksums(self.png)))
             }
             other => other,
         }
     }
 
-    fn open(self, data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
-        let SealedFile { png, container, header, beginning } = self;
+    fn decrypt_payload(self, data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
+        let ParsedSeal { png, container, header, prefix } = self;
         let was_decoded = container.form.is_none();
         let length = header.public.payload_bytes as usize + TAG_BYTES;
-        let skip = header.as_bytes().len();
-        let Some(mut payload) = container.payload(&beginning, skip, length) else {
+        let offset = header.as_bytes().len();
+        let Some(mut payload) = container.read_payload(&prefix, offset, length) else {
             // A segment is not in the native format. Fall back to the general decoder, which either reads it or reports
             // the error.
             return if was_decoded {
                 Err(ImageError::Tampered { part: "length" })
             } else {
-                SealedFile::find_decoded(png, limits)?.open(data_key, limits)
+                ParsedSeal::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits)
             };
         };
-        let (key, nonce) = header.payload_key(data_key);
-        let opened = key.open_in_place(nonce, Aad::from(header.as_bytes()), &mut payload);
-        match opened.map(|original| original.len()) {
+        let (key, nonce) = header.derive_payload_key(data_key);
+        let decrypted = key.open_in_place(nonce, Aad::from(header.as_bytes()), &mut payload);
+        match decrypted.map(|original| original.len()) {
             Ok(length) => {
                 payload.truncate(length);
                 Ok(payload)
             }
-            Err(_) => Err(altered("payload", was_decoded || is_intact(png))),
+            Err(_) => Err(authentication_error("payload", was_decoded || has_valid_checksums(png))),
         }
     }
 }
 
 /// Returns the error for an authentication failure: tampering if the checksums are valid, and corruption otherwise.
-fn altered(part: &'static str, is_intact: bool) -> ImageError {
-    if is_intact {
+fn authentication_error(part: &'static str, is_crc_valid: bool) -> ImageError {
+    if is_crc_valid {
         ImageError::Tampered { part }
     } else {
         ImageError::Damaged { format: Format::Png, reason: "a check sum is wrong".to_owned() }

@@ -1,17 +1,19 @@
 //! Human-readable descriptions of node-to-node messages.
 
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::{Campaign, ElectionMessage, Finding};
-use image_cloud_base::units::format::listed;
-use image_cloud_node::raft::messages::{Append, Appended, Envelope, Request, Response, Voted};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
+use image_cloud_base::units::format::format_list;
+use image_cloud_node::raft::messages::{
+    AppendRequest, AppendResponse, Envelope, Request, RequestVoteResponse, Response,
+};
 use image_cloud_node::raft::types::LogId;
 use serde::Serialize;
-use sim::raft_cluster::Content;
+use sim::raft_cluster::MessageBody;
 
 /// The protocol that a message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Part {
+pub enum ProtocolLayer {
     /// Leader nomination.
     Bully,
     /// Voting and log replication.
@@ -20,124 +22,135 @@ pub enum Part {
 
 /// Display text for a message.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Said {
-    pub part: Part,
+pub struct MessageDescription {
+    pub layer: ProtocolLayer,
     /// A one-line summary.
     pub text: String,
     /// Why the message is sent, or what it means.
-    pub why: String,
+    pub explanation: String,
 }
 
-impl Said {
-    fn bully(text: impl Into<String>, why: impl Into<String>) -> Option<Said> {
-        Some(Said { part: Part::Bully, text: text.into(), why: why.into() })
+impl MessageDescription {
+    fn bully(text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
+        Some(MessageDescription { layer: ProtocolLayer::Bully, text: text.into(), explanation: explanation.into() })
     }
 
-    fn raft(text: impl Into<String>, why: impl Into<String>) -> Option<Said> {
-        Some(Said { part: Part::Raft, text: text.into(), why: why.into() })
+    fn raft(text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
+        Some(MessageDescription { layer: ProtocolLayer::Raft, text: text.into(), explanation: explanation.into() })
     }
 }
 
 /// Describes a message, or returns `None` for heartbeats and other background traffic that would clutter the trace.
 /// `freezes_loads` indicates whether a node reports the same load to every caller within an election.
-pub fn said(content: &Content, from: u16, to: u16, freezes_loads: bool) -> Option<Said> {
+pub fn describe_message(content: &MessageBody, from: u16, to: u16, freezes_loads: bool) -> Option<MessageDescription> {
     match content {
-        Content::Heartbeat(_) | Content::StateSync => None,
-        Content::Election(message) => election(message, to, freezes_loads),
-        Content::Request(request) => asked(&codec::decode::<Envelope>(request).ok()?.request),
-        Content::Answer(request, answer) => {
+        MessageBody::Heartbeat(_) | MessageBody::StateSync => None,
+        MessageBody::Election(message) => describe_election_message(message, to, freezes_loads),
+        MessageBody::Request(request) => describe_raft_request(&codec::decode::<Envelope>(request).ok()?.request),
+        MessageBody::Response(request, response) => {
             let Envelope { request, .. } = codec::decode(request).ok()?;
-            answered(&request, &codec::decode(answer).ok()?, from, to)
+            describe_raft_response(&request, &codec::decode(response).ok()?, from, to)
         }
     }
 }
 
-fn entries(last: Option<&LogId>) -> String {
+fn format_log_length(last: Option<&LogId>) -> String {
     match last.map_or(0, |last| last.index() + 1) {
         1 => "1 entry".to_owned(),
-        entries => format!("{entries} entries"),
+        count => format!("{count} entries"),
     }
 }
 
-fn asked(request: &Request) -> Option<Said> {
+fn describe_raft_request(request: &Request) -> Option<MessageDescription> {
     match request {
-        Request::Vote(ask) => {
-            let term = ask.vote.leader_id().term;
-            let why = format!(
+        Request::Vote(vote_request) => {
+            let term = vote_request.vote.leader_id().term;
+            let explanation = format!(
                 "It says how long its log is, too: {}. Nobody votes for a node with a shorter log, which would lack something.",
-                entries(ask.last_log.as_ref())
+                format_log_length(vote_request.last_log.as_ref())
             );
-            Said::raft(format!("Do I get your vote in term {term}?"), why)
+            MessageDescription::raft(format!("Do I get your vote in term {term}?"), explanation)
         }
-        Request::PreVote(ask) => Said::raft(
-            format!("Would I get your vote in term {}?", ask.vote.leader_id().term),
+        Request::PreVote(vote_request) => MessageDescription::raft(
+            format!("Would I get your vote in term {}?", vote_request.vote.leader_id().term),
             "It only asks. The term begins when a majority would say yes, so a node that cannot win disturbs nobody.",
         ),
-        Request::Append(Append { entries, .. }) if !entries.is_empty() => {
+        Request::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
             let last = entries.last()?;
-            let what = match entries.len() {
+            let range = match entries.len() {
                 1 => format!("entry {}", last.log_id.index() + 1),
                 _ => format!("entries {} to {}", entries.first()?.log_id.index() + 1, last.log_id.index() + 1),
             };
-            Said::raft(
-                format!("Write {what} into your log."),
+            MessageDescription::raft(
+                format!("Write {range} into your log."),
                 "An entry counts when a majority has it on disk. The leader itself is one of them.",
             )
         }
-        Request::Transfer(_) => Said::raft("Take over from me.", "A planned change of the leader."),
+        Request::Transfer(_) => MessageDescription::raft("Take over from me.", "A planned change of the leader."),
         _ => None,
     }
 }
 
-fn answered(request: &Request, answer: &Response, voter: u16, candidate: u16) -> Option<Said> {
-    match (request, answer) {
-        (Request::PreVote(_), Response::Vote(Voted { is_granted: true, .. })) => {
-            Said::raft("Yes, you would.", "It hears no leader, and its own log is not longer. This is no vote yet.")
+fn describe_raft_response(
+    request: &Request,
+    response: &Response,
+    voter: u16,
+    candidate: u16,
+) -> Option<MessageDescription> {
+    match (request, response) {
+        (Request::PreVote(_), Response::Vote(RequestVoteResponse { is_granted: true, .. })) => {
+            MessageDescription::raft(
+                "Yes, you would.",
+                "It hears no leader, and its own log is not longer. This is no vote yet.",
+            )
         }
-        (Request::Vote(_), Response::Vote(Voted { is_granted: true, vote, .. })) => {
+        (Request::Vote(_), Response::Vote(RequestVoteResponse { is_granted: true, vote, .. })) => {
             let term = vote.leader_id().term;
-            let why = format!(
+            let explanation = format!(
                 "It had not voted in term {term}, and its own log is not longer. The vote is on its disk now: it has no second one in this term."
             );
-            Said::raft(format!("Yes, you get my vote in term {term}."), why)
+            MessageDescription::raft(format!("Yes, you get my vote in term {term}."), explanation)
         }
-        (Request::Vote(ask) | Request::PreVote(ask), Response::Vote(Voted { vote, last_log, .. })) => {
-            let (term, holder) = (vote.leader_id().term, vote.leader_id().voted_for.node.0);
-            let why = if term > ask.vote.leader_id().term {
+        (
+            Request::Vote(vote_request) | Request::PreVote(vote_request),
+            Response::Vote(RequestVoteResponse { vote, last_log, .. }),
+        ) => {
+            let (term, voted_for) = (vote.leader_id().term, vote.leader_id().voted_for.node.0);
+            let explanation = if term > vote_request.vote.leader_id().term {
                 format!("Term {term} has begun already.")
-            } else if term == ask.vote.leader_id().term && holder == voter {
+            } else if term == vote_request.vote.leader_id().term && voted_for == voter {
                 format!("It has voted in term {term} already: for itself. Each node has one vote in a term.")
-            } else if term == ask.vote.leader_id().term && holder != candidate {
-                format!("It has voted in term {term} already: for node {holder}. Each node has one vote in a term.")
-            } else if *last_log > ask.last_log {
-                format!("Its own log is longer, with {}.", entries(last_log.as_ref()))
+            } else if term == vote_request.vote.leader_id().term && voted_for != candidate {
+                format!("It has voted in term {term} already: for node {voted_for}. Each node has one vote in a term.")
+            } else if *last_log > vote_request.last_log {
+                format!("Its own log is longer, with {}.", format_log_length(last_log.as_ref()))
             } else {
                 "It has heard a leader a moment ago.".to_owned()
             };
-            Said::raft("No.", why)
+            MessageDescription::raft("No.", explanation)
         }
-        (Request::Append(append), Response::Append(appended)) => match appended {
-            Appended::HigherVote(vote) => {
+        (Request::Append(append), Response::Append(append_response)) => match append_response {
+            AppendResponse::HigherVote(vote) => {
                 let term = vote.leader_id().term;
-                Said::raft(
+                MessageDescription::raft(
                     format!("No: term {term} has begun."),
                     "Whoever hears of a later term follows it, an old leader too.",
                 )
             }
-            Appended::Conflict => Said::raft(
+            AppendResponse::Conflict => MessageDescription::raft(
                 "That does not follow what I have.",
                 "The leader goes back until both logs agree, and the follower throws away what stands behind that place.",
             ),
             _ if append.entries.is_empty() => None,
-            _ => Said::raft("It is on my disk.", "It cannot be lost there by a crash."),
+            _ => MessageDescription::raft("It is on my disk.", "It cannot be lost there by a crash."),
         },
         _ => None,
     }
 }
 
-fn election(message: &ElectionMessage, to: u16, freezes_loads: bool) -> Option<Said> {
+fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: bool) -> Option<MessageDescription> {
     match message {
-        ElectionMessage::LoadQuery { vacancy: Some(vacancy), cause, .. } => Said::bully(
+        ElectionMessage::LoadQuery { vacancy: Some(vacancy), cause, .. } => MessageDescription::bully(
             format!("How busy are you? Is node {} gone?", vacancy.node),
             format!(
                 "It calls an election, because of node {}: {cause}. Whoever is asked looks for itself.",
@@ -145,17 +158,17 @@ fn election(message: &ElectionMessage, to: u16, freezes_loads: bool) -> Option<S
             ),
         ),
         ElectionMessage::LoadQuery { cause, .. } => {
-            Said::bully("How busy are you?", format!("It calls an election: {cause}."))
+            MessageDescription::bully("How busy are you?", format!("It calls an election: {cause}."))
         }
         ElectionMessage::LoadResponse { standing, .. } => {
-            let found = match standing.finding {
-                Finding::Alive => "it answers me",
-                Finding::Gone => "it is gone",
-                Finding::RaftSilent => "its Raft is silent",
-                Finding::Unknown => "I do not know",
+            let verdict = match standing.finding {
+                ProbeVerdict::Alive => "it answers me",
+                ProbeVerdict::Gone => "it is gone",
+                ProbeVerdict::RaftSilent => "its Raft is silent",
+                ProbeVerdict::Unknown => "I do not know",
             };
-            Said::bully(
-                format!("My load is {}, and {found}.", standing.load),
+            MessageDescription::bully(
+                format!("My load is {}, and {verdict}.", standing.load),
                 match freezes_loads {
                     true => {
                         "For this election it will always name the same load, so that all who ask rank the nodes alike."
@@ -169,29 +182,31 @@ fn election(message: &ElectionMessage, to: u16, freezes_loads: bool) -> Option<S
                 .iter()
                 .map(|standing| format!("node {} with {}", standing.member.node, standing.load))
                 .collect();
-            let gone = match campaign {
-                Campaign::AgreedDeath => "A majority found the old leader gone, so nobody has to wait.",
+            let failure_note = match campaign {
+                CampaignKind::AgreedDeath => "A majority found the old leader gone, so nobody has to wait.",
                 _ => "Not everybody found the old leader gone.",
             };
             let is_first = standings.first().is_none_or(|first| first.member.node.0 == to);
-            let why = match is_first {
-                true => format!("The least busy node is nominated: {}. {gone}", listed(loads)),
+            let explanation = match is_first {
+                true => format!("The least busy node is nominated: {}. {failure_note}", format_list(loads)),
                 false => "The first choice has had a second to win, and has not: the next one is nominated.".to_owned(),
             };
-            Said::bully("You should lead: ask for votes.", why)
+            MessageDescription::bully("You should lead: ask for votes.", explanation)
         }
         ElectionMessage::Ok { .. } => {
-            Said::bully("I will.", "It has checked the answers that came with the nomination.")
+            MessageDescription::bully("I will.", "It has checked the answers that came with the nomination.")
         }
         ElectionMessage::Coordinator { leadership, result } => {
-            let why = match result.votes.len() {
+            let explanation = match result.votes.len() {
                 0 => "Nobody has voted for it.".to_owned(),
                 votes => {
-                    format!("It has {votes} of {} votes: those of nodes {}.", result.voters, listed(&result.votes))
+                    format!("It has {votes} of {} votes: those of nodes {}.", result.voters, format_list(&result.votes))
                 }
             };
-            Said::bully(format!("I lead in term {}.", leadership.term), why)
+            MessageDescription::bully(format!("I lead in term {}.", leadership.term), explanation)
         }
-        ElectionMessage::HandingOver { cause, .. } => Said::bully("I hand over to you.", format!("{cause}.")),
+        ElectionMessage::HandingOver { cause, .. } => {
+            MessageDescription::bully("I hand over to you.", format!("{cause}."))
+        }
     }
 }

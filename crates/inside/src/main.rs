@@ -38,7 +38,7 @@ struct Arguments {
 async fn main() -> ExitCode {
     let Arguments { port, write } = Arguments::parse();
     let result = match write {
-        Some(path) => page::saved()
+        Some(path) => page::render_standalone()
             .map_err(std::io::Error::from)
             .and_then(|html| std::fs::write(&path, html))
             .map_err(|error| format!("cannot write {}: {error}", path.display())),

@@ -3,10 +3,10 @@
 use std::io;
 
 use actix_web::{HttpResponse, web};
-use image_cloud_client::web::{Files, Page};
+use image_cloud_client::web::{PageAssets, PageServer};
 
 use crate::lessons;
-use crate::playback::play;
+use crate::playback::simulate;
 use crate::script::Script;
 
 const HTML: &str = include_str!("page/page.html");
@@ -17,17 +17,17 @@ const SCRIPT: &str = concat!(include_str!("../../client/src/web/common.js"), inc
 ///
 /// # Errors
 /// Fails if no port is available.
-pub fn open(port: u16) -> io::Result<Page> {
-    Page::open(port, Files { html: HTML, style: STYLE, script: SCRIPT }, |api| {
+pub fn open(port: u16) -> io::Result<PageServer> {
+    PageServer::open(port, PageAssets { html: HTML, style: STYLE, script: SCRIPT }, |api| {
         api.route("/lessons", web::get().to(async || HttpResponse::Ok().json(lessons::all())))
-            .route("/run", web::post().to(run));
+            .route("/run", web::post().to(handle_run));
     })
 }
 
-async fn run(script: String) -> HttpResponse {
-    match Script::parse(&script).and_then(play) {
+async fn handle_run(script: String) -> HttpResponse {
+    match Script::parse(&script).and_then(simulate) {
         Ok(run) => HttpResponse::Ok().json(run),
-        Err(why) => HttpResponse::BadRequest().body(why),
+        Err(message) => HttpResponse::BadRequest().body(message),
     }
 }
 
@@ -35,7 +35,7 @@ async fn run(script: String) -> HttpResponse {
 ///
 /// # Errors
 /// Fails if the lessons cannot be serialized to JSON.
-pub fn saved() -> serde_json::Result<String> {
+pub fn render_standalone() -> serde_json::Result<String> {
     // Escape `</`, the only sequence that could close the script element early.
     let lessons = serde_json::to_string(&lessons::all())?.replace("</", "<\\/");
     let style = format!("<style>\n{STYLE}</style>");

@@ -7,32 +7,33 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionMessage;
-use image_cloud_core::election::{self, Rule};
+use image_cloud_core::election::{self, ElectionRule};
 use image_cloud_core::failure_detector;
-use image_cloud_node::actor::node_core::Effect;
+use image_cloud_node::actor::node_core::CoreEffect;
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use serde::Serialize;
-use sim::disk::Honesty;
-use sim::node_cluster::{Stage, now};
-use sim::raft_cluster::{Message, Post, World};
+use sim::disk::FsyncMode;
+use sim::node_cluster::{SimCluster, now};
+use sim::raft_cluster::{NetworkModel, SimMessage, World};
 
-use crate::describe::{self, Part, Said};
-use crate::script::{Act, NODES, Script};
+use crate::describe::{self, MessageDescription, ProtocolLayer};
+use crate::script::{NODES, Script, ScriptAction};
 
-const MOST_STEPS: usize = 400;
+const MAX_STEPS: usize = 400;
 
 /// A completed simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Run {
+pub struct RecordedRun {
     pub script: Script,
-    pub steps: Vec<Step>,
-    pub outcome: Outcome,
+    pub steps: Vec<TraceStep>,
+    pub outcome: RunOutcome,
 }
 
 /// A one-line summary of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Outcome {
+#[serde(rename = "Outcome")]
+pub struct RunOutcome {
     pub text: String,
     /// Whether the outcome would have affected users.
     pub is_bad: bool,
@@ -40,28 +41,28 @@ pub struct Outcome {
 
 /// One recorded event.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Step {
+pub struct TraceStep {
     /// Microseconds since the start of the run.
     pub at: u64,
-    pub kind: Kind,
+    pub kind: StepKind,
     /// The node on which the event occurred.
     pub node: u16,
     /// For message events, the peer node and the message number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<(u16, u64)>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub part: Option<Part>,
+    pub part: Option<ProtocolLayer>,
     pub text: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub why: String,
     /// Node states after this step. Empty if unchanged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub nodes: Vec<Seen>,
+    pub nodes: Vec<NodeSnapshot>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum StepKind {
     /// A message was sent.
     Sent,
     /// A message was delivered.
@@ -78,7 +79,7 @@ pub enum Kind {
 
 /// A node's state at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Seen {
+pub struct NodeSnapshot {
     pub is_up: bool,
     pub is_cut_off: bool,
     pub load: f64,
@@ -98,136 +99,163 @@ pub struct Seen {
 
 struct Recorder {
     script: Script,
-    stage: OnceLock<Stage>,
-    record: Mutex<Record>,
+    cluster: OnceLock<SimCluster>,
+    trace: Mutex<Trace>,
 }
 
 #[derive(Default)]
-struct Record {
+struct Trace {
     /// Start time of the run. Earlier events are not recorded.
-    begun: Option<u64>,
-    steps: Vec<Step>,
-    last_seen: Vec<Seen>,
+    start_micros: Option<u64>,
+    steps: Vec<TraceStep>,
+    last_snapshots: Vec<NodeSnapshot>,
     /// Maps simulator message numbers, which also count heartbeats, to displayed numbers.
-    numbers: BTreeMap<u64, u64>,
+    message_numbers: BTreeMap<u64, u64>,
 }
 
 impl Recorder {
-    fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    fn trace(&self) -> MutexGuard<'_, Trace> {
+        self.trace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, kind: Kind, node: u16, message: Option<(u16, u64)>, part: Option<Part>, text: String, why: String) {
-        let Some(stage) = self.stage.get() else { return };
-        let nodes: Vec<Seen> = (0..usize::from(NODES)).map(|index| seen(stage, index)).collect();
-        let mut record = self.record();
-        let Some(begun) = record.begun.filter(|_| record.steps.len() < MOST_STEPS) else { return };
-        let nodes = if nodes == record.last_seen { Vec::new() } else { nodes };
+    fn record_step(
+        &self,
+        kind: StepKind,
+        node: u16,
+        message: Option<(u16, u64)>,
+        part: Option<ProtocolLayer>,
+        text: String,
+        explanation: String,
+    ) {
+        let Some(cluster) = self.cluster.get() else { return };
+        let nodes: Vec<NodeSnapshot> = (0..usize::from(NODES)).map(|index| snapshot_node(cluster, index)).collect();
+        let mut trace = self.trace();
+        let Some(start_micros) = trace.start_micros.filter(|_| trace.steps.len() < MAX_STEPS) else { return };
+        let nodes = if nodes == trace.last_snapshots { Vec::new() } else { nodes };
         if !nodes.is_empty() {
-            record.last_seen.clone_from(&nodes);
+            trace.last_snapshots.clone_from(&nodes);
         }
-        record.steps.push(Step { at: now().0 - begun, kind, node, message, part, text, why, nodes });
+        trace.steps.push(TraceStep {
+            at: now().0 - start_micros,
+            kind,
+            node,
+            message,
+            part,
+            text,
+            why: explanation,
+            nodes,
+        });
     }
 
-    fn did(&self, index: usize, text: String, why: String) {
-        self.note(Kind::Did, index as u16 + 1, None, None, text, why);
+    fn record_local_event(&self, index: usize, text: String, explanation: String) {
+        self.record_step(StepKind::Did, index as u16 + 1, None, None, text, explanation);
     }
 
-    fn is_first_peer(me: u16, peer: NodeId) -> bool {
-        (1..=NODES).find(|node| *node != me) == Some(peer.0)
+    fn is_first_peer(node_id: u16, peer: NodeId) -> bool {
+        (1..=NODES).find(|node| *node != node_id) == Some(peer.0)
     }
 
     /// Records a core effect as a step, unless it is too minor to display.
-    fn hear(&self, index: usize, effect: &Effect) {
+    fn record_effect(&self, index: usize, effect: &CoreEffect) {
         use election::Effect as Election;
-        let me = index as u16 + 1;
-        let (text, why) = match effect {
-            Effect::Liveness(failure_detector::Effect::Suspected { node, cause }) => {
+        let node_id = index as u16 + 1;
+        let (text, explanation) = match effect {
+            CoreEffect::Liveness(failure_detector::Effect::Suspected { node, cause }) => {
                 (format!("takes node {node} for lost"), format!("It looked for itself: {cause}."))
             }
-            Effect::Election(Election::Campaign { .. }) if self.script.votes => (
+            CoreEffect::Election(Election::Campaign { .. }) if self.script.votes => (
                 "asks for votes".to_owned(),
                 "It ranks first by the answers. That is advice: only votes make a leader.".to_owned(),
             ),
-            Effect::Election(Election::Campaign { .. }) => (
+            CoreEffect::Election(Election::Campaign { .. }) => (
                 "needs no votes here".to_owned(),
                 "It ranks first by the answers, and in this run that is enough.".to_owned(),
             ),
             // The announcement goes to every peer; record it only once.
-            Effect::Election(Election::Send { to, message: ElectionMessage::Coordinator { leadership, .. } })
-                if Self::is_first_peer(me, *to) =>
+            CoreEffect::Election(Election::Send { to, message: ElectionMessage::Coordinator { leadership, .. } })
+                if Self::is_first_peer(node_id, *to) =>
             {
-                let why = if self.script.votes {
+                let explanation = if self.script.votes {
                     "A majority has voted for it."
                 } else {
                     "Nobody has voted: it was nominated, and that is all."
                 };
-                (format!("leads in term {}", leadership.term), why.to_owned())
+                (format!("leads in term {}", leadership.term), explanation.to_owned())
             }
-            Effect::Election(Election::CoordinatorConfirmed(leader)) if leader.node == NodeId(me) => return,
-            Effect::Election(Election::CoordinatorConfirmed(leader)) => {
+            CoreEffect::Election(Election::CoordinatorConfirmed(leader)) if leader.node == NodeId(node_id) => return,
+            CoreEffect::Election(Election::CoordinatorConfirmed(leader)) => {
                 (format!("follows node {} in term {}", leader.node, leader.term), String::new())
             }
-            Effect::Election(Election::CampaignRefused { why, .. }) => ("has not won".to_owned(), format!("{why}.")),
-            Effect::Election(Election::FallSilent) => (
+            CoreEffect::Election(Election::CampaignRefused { why, .. }) => {
+                ("has not won".to_owned(), format!("{why}."))
+            }
+            CoreEffect::Election(Election::FallSilent) => (
                 "falls silent".to_owned(),
                 "It leads, and hears no majority: it can commit nothing, and lets the others elect.".to_owned(),
             ),
             _ => return,
         };
-        self.did(index, text, why);
+        self.record_local_event(index, text, explanation);
     }
 }
 
-impl Post for Recorder {
-    fn send(&self, message: &Message) -> Option<Duration> {
+impl NetworkModel for Recorder {
+    fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
         // Give each link a distinct latency so that no two events are simultaneous.
-        let time = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
-        let is_there = self.stage.get().is_some_and(|stage| stage.look(message.to, |_| ()).is_some());
-        let said = describe::said(&message.content, from, to, self.script.same_loads);
+        let latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
+        let is_receiver_up = self.cluster.get().is_some_and(|cluster| cluster.inspect(message.to, |_| ()).is_some());
+        let description = describe::describe_message(&message.body, from, to, self.script.same_loads);
         // There is no connection to a crashed node, so nothing is sent.
-        let Some(Said { part, text, why }) = said.filter(|_| is_there) else { return Some(time) };
+        let Some(MessageDescription { layer: part, text, explanation }) = description.filter(|_| is_receiver_up) else {
+            return Some(latency);
+        };
         let number = {
-            let mut record = self.record();
-            if record.begun.is_none() {
-                return Some(time);
+            let mut trace = self.trace();
+            if trace.start_micros.is_none() {
+                return Some(latency);
             }
-            let number = record.numbers.len() as u64 + 1;
-            record.numbers.insert(message.number, number);
+            let number = trace.message_numbers.len() as u64 + 1;
+            trace.message_numbers.insert(message.number, number);
             number
         };
-        let is_lost = self.script.acts.contains(&Act::Lose { message: number });
+        let is_lost = self.script.acts.contains(&ScriptAction::Lose { message: number });
         if is_lost || message.is_cut {
-            let why = if is_lost { "You have lost it." } else { "The link is cut." };
-            self.note(Kind::Lost, from, Some((to, number)), Some(part), text, why.to_owned());
+            let explanation = if is_lost { "You have lost it." } else { "The link is cut." };
+            self.record_step(StepKind::Lost, from, Some((to, number)), Some(part), text, explanation.to_owned());
             return None;
         }
-        self.note(Kind::Sent, from, Some((to, number)), Some(part), text, why);
-        let late = self.script.acts.iter().map(|act| match act {
-            Act::Delay { message, by_ms } if *message == number => *by_ms,
+        self.record_step(StepKind::Sent, from, Some((to, number)), Some(part), text, explanation);
+        let extra_delays = self.script.acts.iter().map(|action| match action {
+            ScriptAction::Delay { message, by_ms } if *message == number => *by_ms,
             _ => 0,
         });
-        Some(time + Duration::from_millis(late.sum()))
+        Some(latency + Duration::from_millis(extra_delays.sum()))
     }
 
-    fn arrive(&self, message: &Message, is_received: bool) {
+    fn on_arrival(&self, message: &SimMessage, is_received: bool) {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
-        let Some(number) = self.record().numbers.get(&message.number).copied() else { return };
-        let Some(Said { part, text, why }) = describe::said(&message.content, from, to, self.script.same_loads) else {
+        let Some(number) = self.trace().message_numbers.get(&message.number).copied() else { return };
+        let Some(MessageDescription { layer: part, text, explanation }) =
+            describe::describe_message(&message.body, from, to, self.script.same_loads)
+        else {
             return;
         };
-        let (kind, why) =
-            if is_received { (Kind::Arrived, why) } else { (Kind::Nobody, format!("Node {to} is dead.")) };
-        self.note(kind, to, Some((from, number)), Some(part), text, why);
+        let (kind, explanation) = if is_received {
+            (StepKind::Arrived, explanation)
+        } else {
+            (StepKind::Nobody, format!("Node {to} is dead."))
+        };
+        self.record_step(kind, to, Some((from, number)), Some(part), text, explanation);
     }
 }
 
-fn seen(stage: &Stage, index: usize) -> Seen {
-    let me = NodeId(index as u16 + 1);
-    let pair = |leadership: image_cloud_base::protocol::status::Leadership| (leadership.node.0, leadership.term.0);
-    let known = stage.look(index, |cores| (cores.election.coordinator(), cores.election.phase(), cores.raft.applied));
-    let phase = match known.map(|(_, phase, _)| phase) {
+fn snapshot_node(cluster: &SimCluster, index: usize) -> NodeSnapshot {
+    let node_id = NodeId(index as u16 + 1);
+    let to_pair = |leadership: image_cloud_base::protocol::status::Leadership| (leadership.node.0, leadership.term.0);
+    let core_state =
+        cluster.inspect(index, |cores| (cores.election.coordinator(), cores.election.phase(), cores.raft.applied));
+    let phase = match core_state.map(|(_, phase, _)| phase) {
         None | Some(election::Phase::Idle) => "",
         Some(election::Phase::Calling) => "asks all",
         Some(election::Phase::Nominated) => "has nominated",
@@ -235,16 +263,16 @@ fn seen(stage: &Stage, index: usize) -> Seen {
         Some(election::Phase::RaftSaidNo) => "has not won",
         Some(election::Phase::HandingOver) => "hands over",
     };
-    Seen {
-        is_up: known.is_some(),
-        is_cut_off: (0..usize::from(NODES)).all(|other| other == index || stage.world.is_cut(index, other)),
-        load: stage.load(index),
-        vote: stage.world.vote(index).map(pair),
-        leads: stage.leadership(index).map(|leadership| leadership.term.0),
-        follows: known.and_then(|(leader, ..)| leader).filter(|leader| leader.node != me).map(pair),
+    NodeSnapshot {
+        is_up: core_state.is_some(),
+        is_cut_off: (0..usize::from(NODES)).all(|other| other == index || cluster.world.is_cut(index, other)),
+        load: cluster.load(index),
+        vote: cluster.world.vote(index).map(to_pair),
+        leads: cluster.leadership(index).map(|leadership| leadership.term.0),
+        follows: core_state.and_then(|(leader, ..)| leader).filter(|leader| leader.node != node_id).map(to_pair),
         phase,
-        log: stage.world.log_terms(index).iter().map(|term| term.0).collect(),
-        committed: known.map_or(0, |(_, _, commit)| commit),
+        log: cluster.world.log_terms(index).iter().map(|term| term.0).collect(),
+        committed: core_state.map_or(0, |(_, _, commit)| commit),
     }
 }
 
@@ -252,104 +280,112 @@ fn seen(stage: &Stage, index: usize) -> Seen {
 ///
 /// # Errors
 /// Fails if the simulation panics, which indicates a bug.
-pub fn play(script: Script) -> Result<Run, String> {
+pub fn simulate(script: Script) -> Result<RecordedRun, String> {
     // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
-    let playing = std::thread::spawn(move || play_here(script)).join();
-    playing.map_err(|_| "The simulation has failed at this run: this is a bug, and the terminal says more.".to_owned())
+    let result = std::thread::spawn(move || simulate_on_current_thread(script)).join();
+    result.map_err(|_| "The simulation has failed at this run: this is a bug, and the terminal says more.".to_owned())
 }
 
-fn play_here(script: Script) -> Run {
-    let recorder = Arc::new(Recorder { script: script.clone(), stage: OnceLock::new(), record: Mutex::default() });
-    let world = World::new(script.seed, Honesty::Honest).with_post(recorder.clone());
-    let rules = [(script.votes, Rule::AnnounceConfirmed), (script.same_loads, Rule::FreezeLoads)];
-    let broken = rules.into_iter().filter(|(holds, _)| !holds).map(|(_, rule)| rule).collect();
+fn simulate_on_current_thread(script: Script) -> RecordedRun {
+    let recorder = Arc::new(Recorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
+    let world = World::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
+    let rules = [(script.votes, ElectionRule::AnnounceConfirmed), (script.same_loads, ElectionRule::FreezeLoads)];
+    let disabled_rules = rules.into_iter().filter(|(is_enabled, _)| !is_enabled).map(|(_, rule)| rule).collect();
     let listener = recorder.clone();
-    let stage = Stage::new(world, broken, Some(Arc::new(move |_, index, effect| listener.hear(index, effect))));
+    let cluster = SimCluster::new(
+        world,
+        disabled_rules,
+        Some(Arc::new(move |_, index, effect| listener.record_effect(index, effect))),
+    );
     // Cannot fail: the cell was just created.
-    let _ = recorder.stage.set(stage.clone());
-    SimRuntime::with_seed(script.seed).block_on(perform(&recorder, &stage));
-    let steps = std::mem::take(&mut recorder.record().steps);
-    let outcome = outcome(&script, &steps);
-    Run { script, steps, outcome }
+    let _ = recorder.cluster.set(cluster.clone());
+    SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));
+    let steps = std::mem::take(&mut recorder.trace().steps);
+    let outcome = summarize_outcome(&script, &steps);
+    RecordedRun { script, steps, outcome }
 }
 
-async fn perform(recorder: &Recorder, stage: &Stage) {
+async fn run_script(recorder: &Recorder, cluster: &SimCluster) {
     for index in 0..usize::from(NODES) {
         // Give node 1 the lowest load so that it is the initial leader.
-        stage.set_load(index, index as f64, 0.0);
-        stage.start(index).await;
+        cluster.set_load(index, index as f64, 0.0);
+        cluster.start(index).await;
     }
-    while stage.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
+    while cluster.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
         SimRuntime::sleep(Duration::from_millis(5)).await;
     }
     SimRuntime::sleep(Duration::from_millis(150)).await;
     for (index, load) in recorder.script.loads.iter().enumerate() {
-        stage.set_load(index, *load, 0.0);
+        cluster.set_load(index, *load, 0.0);
     }
     SimRuntime::sleep(Duration::from_millis(10)).await;
-    let begun = now().0;
-    recorder.record().begun = Some(begun);
-    recorder.did(
+    let start_micros = now().0;
+    recorder.trace().start_micros = Some(start_micros);
+    recorder.record_local_event(
         0,
         "leads in term 1".to_owned(),
         "All is quiet. Only heartbeats pass, which are not drawn.".to_owned(),
     );
 
-    let mut acts: Vec<Act> = recorder.script.acts.iter().copied().filter(Act::is_timed).collect();
-    acts.sort_by_key(Act::at);
-    for (number, act) in acts.into_iter().enumerate() {
-        SimRuntime::sleep(Duration::from_micros((begun + act.at()).saturating_sub(now().0))).await;
-        do_it(recorder, stage, act, number as u64).await;
+    let mut actions: Vec<ScriptAction> = recorder.script.acts.iter().copied().filter(ScriptAction::is_timed).collect();
+    actions.sort_by_key(ScriptAction::at);
+    for (number, action) in actions.into_iter().enumerate() {
+        SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
+        apply_action(recorder, cluster, action, number as u64).await;
     }
-    let end = begun + recorder.script.ms * 1000;
+    let end = start_micros + recorder.script.ms * 1000;
     SimRuntime::sleep(Duration::from_micros(end.saturating_sub(now().0))).await;
     if recorder.script.votes
-        && let Some(leader) = stage.coordinator()
+        && let Some(leader) = cluster.coordinator()
     {
-        let why = "What a majority has on disk is committed. Only heartbeats pass now.";
-        recorder.did(usize::from(leader.node.0) - 1, format!("still leads in term {}", leader.term), why.to_owned());
+        let explanation = "What a majority has on disk is committed. Only heartbeats pass now.";
+        recorder.record_local_event(
+            usize::from(leader.node.0) - 1,
+            format!("still leads in term {}", leader.term),
+            explanation.to_owned(),
+        );
     }
 }
 
-async fn do_it(recorder: &Recorder, stage: &Stage, act: Act, number: u64) {
+async fn apply_action(recorder: &Recorder, cluster: &SimCluster, action: ScriptAction, number: u64) {
     let index = |node: u16| usize::from(node) - 1;
-    let (node, text) = match act {
-        Act::Kill { node, .. } => {
-            stage.kill(index(node));
+    let (node, text) = match action {
+        ScriptAction::Kill { node, .. } => {
+            cluster.kill(index(node));
             (node, format!("You kill node {node}."))
         }
-        Act::Start { node, .. } => {
-            if stage.look(index(node), |_| ()).is_none() {
-                stage.start(index(node)).await;
+        ScriptAction::Start { node, .. } => {
+            if cluster.inspect(index(node), |_| ()).is_none() {
+                cluster.start(index(node)).await;
             }
             (node, format!("You start node {node} again."))
         }
-        Act::Load { node, load, .. } => {
-            stage.set_load(index(node), load, 0.0);
+        ScriptAction::Load { node, load, .. } => {
+            cluster.set_load(index(node), load, 0.0);
             (node, format!("You give node {node} a load of {load:.2}."))
         }
-        Act::Write { node, .. } => {
-            stage.world.propose(index(node), number);
+        ScriptAction::Write { node, .. } => {
+            cluster.world.propose(index(node), number);
             (node, format!("You ask node {node} to write something."))
         }
-        Act::CutOff { node, .. } => {
+        ScriptAction::CutOff { node, .. } => {
             for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
-                stage.world.set_cut(index(node), other, true);
+                cluster.world.set_cut(index(node), other, true);
             }
             (node, format!("You cut node {node} off."))
         }
-        Act::Heal { .. } => {
-            stage.world.heal_network();
+        ScriptAction::Heal { .. } => {
+            cluster.world.heal_network();
             (1, "You heal all links.".to_owned())
         }
-        Act::Lose { .. } | Act::Delay { .. } => return,
+        ScriptAction::Lose { .. } | ScriptAction::Delay { .. } => return,
     };
-    recorder.note(Kind::Act, node, None, None, text, String::new());
+    recorder.record_step(StepKind::Act, node, None, None, text, String::new());
 }
 
 /// Pairs each step with the node states in effect after it.
-pub fn states(steps: &[Step]) -> impl Iterator<Item = (&Step, &[Seen])> {
-    let mut last: &[Seen] = &[];
+pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceStep, &[NodeSnapshot])> {
+    let mut last: &[NodeSnapshot] = &[];
     steps.iter().map(move |step| {
         if !step.nodes.is_empty() {
             last = &step.nodes;
@@ -358,13 +394,13 @@ pub fn states(steps: &[Step]) -> impl Iterator<Item = (&Step, &[Seen])> {
     })
 }
 
-fn outcome(script: &Script, steps: &[Step]) -> Outcome {
-    let good = |text: String| Outcome { text, is_bad: false };
-    let bad = |text: String| Outcome { text, is_bad: true };
-    let leaders = |nodes: &[Seen]| -> Vec<(usize, u64)> {
-        nodes.iter().enumerate().filter_map(|(index, seen)| Some((index + 1, seen.leads?))).collect()
+fn summarize_outcome(script: &Script, steps: &[TraceStep]) -> RunOutcome {
+    let good = |text: String| RunOutcome { text, is_bad: false };
+    let bad = |text: String| RunOutcome { text, is_bad: true };
+    let leaders = |nodes: &[NodeSnapshot]| -> Vec<(usize, u64)> {
+        nodes.iter().enumerate().filter_map(|(index, snapshot)| Some((index + 1, snapshot.leads?))).collect()
     };
-    for (_, nodes) in states(steps) {
+    for (_, nodes) in with_node_snapshots(steps) {
         let leaders = leaders(nodes);
         if let Some((_, term)) =
             leaders.iter().find(|(node, term)| leaders.iter().any(|other| other.0 != *node && other.1 == *term))
@@ -372,20 +408,20 @@ fn outcome(script: &Script, steps: &[Step]) -> Outcome {
             return bad(format!("Two leaders in term {term}"));
         }
     }
-    let is_fault = |act: &&Act| matches!(act, Act::Kill { .. } | Act::CutOff { .. });
-    let fault = script.acts.iter().filter(is_fault).map(Act::at).min().unwrap_or_default();
-    let next = states(steps).find_map(|(step, nodes)| {
+    let is_fault = |action: &&ScriptAction| matches!(action, ScriptAction::Kill { .. } | ScriptAction::CutOff { .. });
+    let first_fault_at = script.acts.iter().filter(is_fault).map(ScriptAction::at).min().unwrap_or_default();
+    let next_leader = with_node_snapshots(steps).find_map(|(step, nodes)| {
         let (node, _) = leaders(nodes).into_iter().find(|(_, term)| *term > 1)?;
-        Some((node, step.at.saturating_sub(fault) as f64 / 1000.0))
+        Some((node, step.at.saturating_sub(first_fault_at) as f64 / 1000.0))
     });
-    let is_first_there = states(steps).last().is_some_and(|(_, nodes)| {
+    let is_initial_leader_active = with_node_snapshots(steps).last().is_some_and(|(_, nodes)| {
         nodes.first().is_some_and(|first| first.leads == Some(1) && !first.is_cut_off)
             && nodes.iter().skip(1).any(|node| node.is_up)
     });
-    match next {
+    match next_leader {
         Some((node, ms)) if ms < 500.0 => good(format!("Node {node} leads after {ms:.0} ms")),
         Some((node, ms)) => bad(format!("Node {node} leads only after {ms:.0} ms")),
-        None if is_first_there => good("Node 1 leads all the time".to_owned()),
+        None if is_initial_leader_active => good("Node 1 leads all the time".to_owned()),
         None => bad("Nobody leads at the end".to_owned()),
     }
 }

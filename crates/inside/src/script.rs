@@ -9,10 +9,10 @@ pub const VERSION: u32 = 1;
 /// Number of nodes in a run.
 pub const NODES: u16 = 3;
 
-const LONGEST_MS: u64 = 3000;
-const MOST_ACTS: usize = 40;
-const HIGHEST_LOAD: f64 = 100.0;
-const LATEST_BY_MS: u64 = 2000;
+const MAX_DURATION_MS: u64 = 3000;
+const MAX_ACTIONS: usize = 40;
+const MAX_LOAD: f64 = 100.0;
+const MAX_DELAY_MS: u64 = 2000;
 
 /// The complete input of a simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -28,13 +28,13 @@ pub struct Script {
     pub votes: bool,
     /// Whether a node reports the same load to every caller within an election. If not, two nodes can be nominated.
     pub same_loads: bool,
-    pub acts: Vec<Act>,
+    pub acts: Vec<ScriptAction>,
 }
 
 /// A user action. Times are in microseconds since the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Act {
+pub enum ScriptAction {
     /// Kills the node's process.
     Kill { node: u16, at: u64 },
     /// Restarts the node's process.
@@ -53,22 +53,22 @@ pub enum Act {
     Delay { message: u64, by_ms: u64 },
 }
 
-impl Act {
+impl ScriptAction {
     /// Returns `true` if the action is scheduled for a time rather than applied to a message.
     pub const fn is_timed(&self) -> bool {
-        !matches!(self, Act::Lose { .. } | Act::Delay { .. })
+        !matches!(self, ScriptAction::Lose { .. } | ScriptAction::Delay { .. })
     }
 
     /// Returns the scheduled time, or 0 for message actions, which apply when the message is sent.
     pub const fn at(&self) -> u64 {
         match self {
-            Act::Kill { at, .. }
-            | Act::Start { at, .. }
-            | Act::Load { at, .. }
-            | Act::Write { at, .. }
-            | Act::CutOff { at, .. }
-            | Act::Heal { at } => *at,
-            Act::Lose { .. } | Act::Delay { .. } => 0,
+            ScriptAction::Kill { at, .. }
+            | ScriptAction::Start { at, .. }
+            | ScriptAction::Load { at, .. }
+            | ScriptAction::Write { at, .. }
+            | ScriptAction::CutOff { at, .. }
+            | ScriptAction::Heal { at } => *at,
+            ScriptAction::Lose { .. } | ScriptAction::Delay { .. } => 0,
         }
     }
 }
@@ -88,40 +88,40 @@ impl Script {
         }
         let script: Script =
             serde_json::from_str(text).map_err(|error| format!("This run cannot be read: {error}."))?;
-        script.check().map(|()| script)
+        script.validate().map(|()| script)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let Script { loads, ms, acts, .. } = self;
         if loads.len() != usize::from(NODES) {
             return Err(format!("This run has {} nodes: here there are {NODES}.", loads.len()));
         }
-        if *ms > LONGEST_MS {
-            return Err(format!("This run lasts {ms} ms: {LONGEST_MS} ms are the most."));
+        if *ms > MAX_DURATION_MS {
+            return Err(format!("This run lasts {ms} ms: {MAX_DURATION_MS} ms are the most."));
         }
-        if acts.len() > MOST_ACTS {
-            return Err(format!("In this run {} things are done: {MOST_ACTS} are the most.", acts.len()));
+        if acts.len() > MAX_ACTIONS {
+            return Err(format!("In this run {} things are done: {MAX_ACTIONS} are the most.", acts.len()));
         }
-        let is_node = |node: &u16| (1..=NODES).contains(node);
-        let is_load = |load: &f64| (0.0..=HIGHEST_LOAD).contains(load);
-        let is_possible = |act: &Act| {
-            act.at() <= LONGEST_MS * 1000
-                && match act {
-                    Act::Kill { node, .. }
-                    | Act::Start { node, .. }
-                    | Act::Write { node, .. }
-                    | Act::CutOff { node, .. } => is_node(node),
-                    Act::Load { node, load, .. } => is_node(node) && is_load(load),
-                    Act::Delay { by_ms, .. } => *by_ms <= LATEST_BY_MS,
-                    Act::Heal { .. } | Act::Lose { .. } => true,
+        let is_valid_node = |node: &u16| (1..=NODES).contains(node);
+        let is_valid_load = |load: &f64| (0.0..=MAX_LOAD).contains(load);
+        let is_valid_action = |action: &ScriptAction| {
+            action.at() <= MAX_DURATION_MS * 1000
+                && match action {
+                    ScriptAction::Kill { node, .. }
+                    | ScriptAction::Start { node, .. }
+                    | ScriptAction::Write { node, .. }
+                    | ScriptAction::CutOff { node, .. } => is_valid_node(node),
+                    ScriptAction::Load { node, load, .. } => is_valid_node(node) && is_valid_load(load),
+                    ScriptAction::Delay { by_ms, .. } => *by_ms <= MAX_DELAY_MS,
+                    ScriptAction::Heal { .. } | ScriptAction::Lose { .. } => true,
                 }
         };
-        match acts.iter().find(|act| !is_possible(act)) {
+        match acts.iter().find(|action| !is_valid_action(action)) {
             Some(_) => Err(
                 "This run asks for something that cannot be done here: another node, a later moment, a higher load."
                     .to_owned(),
             ),
-            None if !loads.iter().all(is_load) => Err(format!("A load is from 0 to {HIGHEST_LOAD} here.")),
+            None if !loads.iter().all(is_valid_load) => Err(format!("A load is from 0 to {MAX_LOAD} here.")),
             None => Ok(()),
         }
     }
@@ -132,19 +132,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_run_is_refused_with_one_sentence() {
-        let refusal = |text: &str| Script::parse(text).unwrap_err();
-        assert_eq!(refusal("{\"version\":1,\"se"), "This is not a whole run: copy the line again, to its end.");
-        assert_eq!(refusal("{\"version\":2}"), "This run is from another version of this page: make it anew here.");
-        let run = |ms: u64, acts: &str| {
+    fn invalid_script_is_rejected_with_clear_message() {
+        let parse_error = |text: &str| Script::parse(text).unwrap_err();
+        assert_eq!(parse_error("{\"version\":1,\"se"), "This is not a whole run: copy the line again, to its end.");
+        assert_eq!(parse_error("{\"version\":2}"), "This run is from another version of this page: make it anew here.");
+        let script_json = |ms: u64, acts: &str| {
             format!(
                 r#"{{"version":1,"seed":1,"loads":[0.1,0.5,0.9],"ms":{ms},"votes":true,"same_loads":true,"acts":[{acts}]}}"#
             )
         };
-        assert!(Script::parse(&run(100, r#"{"kill":{"node":1,"at":20000}}"#)).is_ok());
-        assert_eq!(refusal(&run(1_000_000, "")), "This run lasts 1000000 ms: 3000 ms are the most.");
-        assert!(refusal(&run(100, r#"{"kill":{"node":9,"at":1}}"#)).contains("cannot be done"));
-        let many = vec![r#"{"heal":{"at":1}}"#; 41].join(",");
-        assert!(refusal(&run(100, &many)).contains("40 are the most"));
+        assert!(Script::parse(&script_json(100, r#"{"kill":{"node":1,"at":20000}}"#)).is_ok());
+        assert_eq!(parse_error(&script_json(1_000_000, "")), "This run lasts 1000000 ms: 3000 ms are the most.");
+        assert!(parse_error(&script_json(100, r#"{"kill":{"node":9,"at":1}}"#)).contains("cannot be done"));
+        let too_many_actions = vec![r#"{"heal":{"at":1}}"#; 41].join(",");
+        assert!(parse_error(&script_json(100, &too_many_actions)).contains("40 are the most"));
     }
 }

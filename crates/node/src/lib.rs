@@ -6,6 +6,7 @@ extern crate image_cloud_base;
 pub mod actor;
 pub mod admin;
 pub mod daemon;
+mod deprecated;
 pub mod http;
 pub mod jobs;
 pub mod raft;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_node::raft::snapshot::{SnapshotStore, StoredSnapshot};
-use image_cloud_node::raft::types::{Entry, LogId, Types, Vote};
+use image_cloud_node::raft::types::{Entry, LogId, TypeConfig, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_sim::SimRuntime;
@@ -17,41 +17,41 @@ use rand::{RngExt, SeedableRng};
 
 /// The persistent state of a Raft log.
 #[derive(Clone, Default)]
-pub struct Image {
+pub struct LogContents {
     pub vote: Option<Vote>,
     pub entries: BTreeMap<u64, Entry>,
     pub purged: Option<LogId>,
     pub committed: Option<LogId>,
 }
 
-impl Image {
+impl LogContents {
     fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
 
     /// Returns `true` if the log contains an entry with this index and term.
-    pub fn holds(&self, id: LogId) -> bool {
+    pub fn contains(&self, id: LogId) -> bool {
         self.entries.get(&id.index()).is_some_and(|entry| entry.log_id == id)
     }
 
-    fn apply(&mut self, write: Write) {
+    fn apply(&mut self, write: DiskWrite) {
         match write {
-            Write::Vote(vote) => self.vote = Some(vote),
-            Write::Append(entries) => {
+            DiskWrite::Vote(vote) => self.vote = Some(vote),
+            DiskWrite::Append(entries) => {
                 self.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index(), entry)));
             }
-            Write::TruncateFrom(index) => drop(self.entries.split_off(&index)),
-            Write::Purge(upto) => {
-                self.entries = self.entries.split_off(&(upto.index() + 1));
-                self.purged = self.purged.max(Some(upto));
+            DiskWrite::TruncateFrom(index) => drop(self.entries.split_off(&index)),
+            DiskWrite::Purge(up_to) => {
+                self.entries = self.entries.split_off(&(up_to.index() + 1));
+                self.purged = self.purged.max(Some(up_to));
             }
-            Write::Committed(committed) => self.committed = self.committed.max(committed),
+            DiskWrite::Committed(committed) => self.committed = self.committed.max(committed),
         }
     }
 }
 
 #[derive(Clone)]
-enum Write {
+enum DiskWrite {
     Vote(Vote),
     Append(Vec<Entry>),
     TruncateFrom(u64),
@@ -61,23 +61,23 @@ enum Write {
 
 /// Whether fsync actually makes writes durable.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Honesty {
+pub enum FsyncMode {
     /// Synced writes survive a crash.
-    Honest,
+    Durable,
     /// The disk reports a successful sync but still loses the writes. The checker must detect this.
-    Lying,
+    Lossy,
 }
 
-pub struct Disk {
-    pub seen: Image,
-    synced: Image,
-    pending: VecDeque<Write>,
-    written: u64,
+pub struct SimDisk {
+    pub visible: LogContents,
+    synced: LogContents,
+    pending: VecDeque<DiskWrite>,
+    write_count: u64,
     /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
-    life: u64,
+    epoch: u64,
     /// While set, no sync completes.
-    stalls: bool,
-    honesty: Honesty,
+    is_stalled: bool,
+    fsync_mode: FsyncMode,
     rng: SmallRng,
     snapshot: Option<StoredSnapshot>,
     /// Entries purged since the checker's last observation. They are covered by a snapshot and therefore committed.
@@ -86,50 +86,50 @@ pub struct Disk {
 
 /// A shared handle to a simulated disk.
 #[derive(Clone)]
-pub struct SharedDisk(Arc<Mutex<Disk>>);
+pub struct SharedDisk(Arc<Mutex<SimDisk>>);
 
 impl SharedDisk {
-    pub fn new(seed: u64, honesty: Honesty) -> Self {
-        SharedDisk(Arc::new(Mutex::new(Disk {
-            seen: Image::default(),
-            synced: Image::default(),
+    pub fn new(seed: u64, fsync_mode: FsyncMode) -> Self {
+        SharedDisk(Arc::new(Mutex::new(SimDisk {
+            visible: LogContents::default(),
+            synced: LogContents::default(),
             pending: VecDeque::new(),
-            written: 0,
-            life: 0,
-            stalls: false,
-            honesty,
+            write_count: 0,
+            epoch: 0,
+            is_stalled: false,
+            fsync_mode,
             rng: SmallRng::seed_from_u64(seed),
             snapshot: None,
             purged: Vec::new(),
         })))
     }
 
-    pub fn lock(&self) -> std::sync::MutexGuard<'_, Disk> {
+    pub fn lock(&self) -> std::sync::MutexGuard<'_, SimDisk> {
         self.0.lock().unwrap()
     }
 
     /// Simulates a crash. A random prefix of the unsynced writes survives.
     pub fn crash(&self) {
         let mut disk = self.lock();
-        disk.life += 1;
+        disk.epoch += 1;
         let unsynced = disk.pending.len();
-        let kept = disk.rng.random_range(0..=unsynced);
-        for _ in 0..kept {
+        let surviving = disk.rng.random_range(0..=unsynced);
+        for _ in 0..surviving {
             let write = disk.pending.pop_front().unwrap();
             disk.synced.apply(write);
         }
         disk.pending.clear();
-        disk.seen = disk.synced.clone();
+        disk.visible = disk.synced.clone();
     }
 
     /// Stalls the disk, or resumes it so that pending syncs complete.
-    pub fn set_stalled(&self, stalls: bool) {
-        self.lock().stalls = stalls;
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.lock().is_stalled = is_stalled;
     }
 
     /// Opens the log for the current epoch.
     pub fn open(&self) -> SimLog {
-        SimLog { life: self.lock().life, disk: self.clone() }
+        SimLog { epoch: self.lock().epoch, disk: self.clone() }
     }
 }
 
@@ -147,34 +147,35 @@ impl SnapshotStore for SharedDisk {
 /// A log handle that is valid until the next crash.
 #[derive(Clone)]
 pub struct SimLog {
-    life: u64,
+    epoch: u64,
     disk: SharedDisk,
 }
 
 impl SimLog {
     /// Buffers a write and returns its sequence number and sync latency, or `None` if the node has crashed.
-    fn write(&self, write: Write) -> Option<(u64, Duration)> {
+    fn write(&self, write: DiskWrite) -> Option<(u64, Duration)> {
         let mut disk = self.disk.lock();
-        if disk.life != self.life {
+        if disk.epoch != self.epoch {
             return None;
         }
         // If the log lacks the purge point, a snapshot is replacing the entire log, whose entries are not necessarily
         // committed.
-        if let Write::Purge(upto) = &write
-            && disk.seen.holds(*upto)
+        if let DiskWrite::Purge(up_to) = &write
+            && disk.visible.contains(*up_to)
         {
-            let purged: Vec<Entry> = disk.seen.entries.range(..=upto.index()).map(|(_, entry)| entry.clone()).collect();
+            let purged: Vec<Entry> =
+                disk.visible.entries.range(..=up_to.index()).map(|(_, entry)| entry.clone()).collect();
             disk.purged.extend(purged);
         }
-        disk.seen.apply(write.clone());
+        disk.visible.apply(write.clone());
         disk.pending.push_back(write);
-        disk.written += 1;
+        disk.write_count += 1;
         let micros = if disk.rng.random_bool(0.02) { 20_000 } else { disk.rng.random_range(50..2_000) };
-        Some((disk.written, Duration::from_micros(micros)))
+        Some((disk.write_count, Duration::from_micros(micros)))
     }
 
     /// Writes and syncs. Never completes if the node has crashed.
-    async fn write_synced(&self, write: Write) -> Result<(), io::Error> {
+    async fn write_synced(&self, write: DiskWrite) -> Result<(), io::Error> {
         if let Some(write) = self.write(write)
             && self.sync(write).await
         {
@@ -184,16 +185,16 @@ impl SimLog {
     }
 
     /// Syncs all writes up to and including this one. Returns `false` if the node crashes first.
-    async fn sync(&self, (number, time): (u64, Duration)) -> bool {
-        SimRuntime::sleep(time).await;
-        while self.disk.lock().stalls {
-            SimRuntime::sleep(time).await;
+    async fn sync(&self, (sequence, latency): (u64, Duration)) -> bool {
+        SimRuntime::sleep(latency).await;
+        while self.disk.lock().is_stalled {
+            SimRuntime::sleep(latency).await;
         }
         let mut disk = self.disk.lock();
-        if disk.life != self.life {
+        if disk.epoch != self.epoch {
             return false;
         }
-        while disk.honesty == Honesty::Honest && disk.written - (disk.pending.len() as u64) < number {
+        while disk.fsync_mode == FsyncMode::Durable && disk.write_count - (disk.pending.len() as u64) < sequence {
             let write = disk.pending.pop_front().unwrap();
             disk.synced.apply(write);
         }
@@ -201,25 +202,25 @@ impl SimLog {
     }
 }
 
-impl RaftLogReader<Types<SimRuntime>> for SimLog {
+impl RaftLogReader<TypeConfig<SimRuntime>> for SimLog {
     async fn try_get_log_entries<B>(&mut self, range: B) -> Result<Vec<Entry>, io::Error>
     where
         B: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        Ok(self.disk.lock().seen.entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.disk.lock().visible.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.disk.lock().seen.vote)
+        Ok(self.disk.lock().visible.vote)
     }
 }
 
-impl RaftLogStorage<Types<SimRuntime>> for SimLog {
+impl RaftLogStorage<TypeConfig<SimRuntime>> for SimLog {
     type LogReader = SimLog;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types<SimRuntime>>, io::Error> {
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig<SimRuntime>>, io::Error> {
         let disk = self.disk.lock();
-        Ok(LogState { last_purged_log_id: disk.seen.purged, last_log_id: disk.seen.last() })
+        Ok(LogState { last_purged_log_id: disk.visible.purged, last_log_id: disk.visible.last() })
     }
 
     async fn get_log_reader(&mut self) -> SimLog {
@@ -227,25 +228,25 @@ impl RaftLogStorage<Types<SimRuntime>> for SimLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.write_synced(Write::Vote(*vote)).await
+        self.write_synced(DiskWrite::Vote(*vote)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.write(Write::Committed(committed));
+        self.write(DiskWrite::Committed(committed));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let disk = self.disk.lock();
-        Ok(disk.seen.committed.min(disk.seen.last()))
+        Ok(disk.visible.committed.min(disk.visible.last()))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types<SimRuntime>>) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig<SimRuntime>>) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if let Some(write) = self.write(Write::Append(entries.into_iter().collect())) {
+        if let Some(write) = self.write(DiskWrite::Append(entries.into_iter().collect())) {
             let log = self.clone();
             SimRuntime::spawn(async move {
                 if log.sync(write).await {
@@ -258,11 +259,11 @@ impl RaftLogStorage<Types<SimRuntime>> for SimLog {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         // Mirrors the real log; see `LogStore::truncate_after`.
-        self.write_synced(Write::TruncateFrom(last.map_or(0, |id| id.index() + 1))).await
+        self.write_synced(DiskWrite::TruncateFrom(last.map_or(0, |id| id.index() + 1))).await
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.write(Write::Purge(upto));
+    async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
+        self.write(DiskWrite::Purge(up_to));
         Ok(())
     }
 }

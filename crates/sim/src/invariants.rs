@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use image_cloud_base::id::MemberId;
-use image_cloud_node::raft::state_machine::Applied;
+use image_cloud_node::raft::state_machine::AppliedState;
 use image_cloud_node::raft::types::{Entry, LogId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,8 +28,8 @@ pub enum Invariant {
     Linearizability,
     /// The cluster makes progress once the network is healed.
     Progress,
-    /// An election waits at most [`ELECTION_WAIT`](image_cloud_node::raft::group::ELECTION_WAIT) for each Raft
-    /// operation, and at most [`ANSWER_WAIT`](image_cloud_node::raft::group::ANSWER_WAIT) for each response from
+    /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::group::LOCAL_RAFT_TIMEOUT) for each Raft
+    /// operation, and at most [`ANSWER_WAIT`](image_cloud_node::raft::group::PEER_RPC_TIMEOUT) for each response from
     /// another member.
     BoundedWaits,
 }
@@ -38,39 +38,39 @@ pub enum Invariant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: Invariant,
-    pub seen: String,
+    pub details: String,
 }
 
 impl Violation {
-    pub fn new(invariant: Invariant, seen: impl Into<String>) -> Violation {
-        Violation { invariant, seen: seen.into() }
+    pub fn new(invariant: Invariant, details: impl Into<String>) -> Violation {
+        Violation { invariant, details: details.into() }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:?} is violated: {}", self.invariant, self.seen)
+        write!(formatter, "{:?} is violated: {}", self.invariant, self.details)
     }
 }
 
 /// A point-in-time observation of one node's disk and memory.
 #[derive(Clone, Default)]
-pub struct Observed {
+pub struct NodeObservation {
     /// Number of times the node has restarted.
-    pub life: u64,
+    pub epoch: u64,
     /// The term in which the node is the leader, if its status and its persisted vote agree.
-    pub leads_in: Option<u64>,
+    pub leader_term: Option<u64>,
     pub log: BTreeMap<u64, Entry>,
     pub purged: Option<LogId>,
     /// The last entry that the node knows to be committed, and the term of its vote.
     pub committed: Option<(LogId, u64)>,
     /// Entries purged since the last observation. They are covered by a snapshot and therefore committed.
-    pub just_purged: Vec<Entry>,
+    pub newly_purged: Vec<Entry>,
     /// `None` if the node is not running.
-    pub applied: Option<Applied>,
+    pub applied: Option<AppliedState>,
 }
 
-impl Observed {
+impl NodeObservation {
     /// Returns the number of entries that exist only in the node's snapshot.
     fn purged_length(&self) -> u64 {
         self.purged.map_or(0, |id| id.index() + 1)
@@ -78,107 +78,109 @@ impl Observed {
 }
 
 /// Number of applied states retained for comparison.
-const STATES: usize = 256;
+const MAX_RETAINED_STATES: usize = 256;
 
 /// Checks invariants across successive observations.
 #[derive(Default)]
-pub struct Invariants {
+pub struct InvariantChecker {
     leaders: BTreeMap<u64, MemberId>,
     leader_logs: BTreeMap<usize, (u64, u64, BTreeMap<u64, Entry>)>,
     /// The committed entry at each index, with the lowest vote term of any node that knew it was committed. That term
     /// is an upper bound on the entry's commit term.
     committed: BTreeMap<u64, (Entry, u64)>,
-    states: BTreeMap<u64, Applied>,
+    states: BTreeMap<u64, AppliedState>,
 }
 
-impl Invariants {
+impl InvariantChecker {
     /// Checks a simultaneous observation of all nodes.
-    pub fn check(&mut self, nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
+    pub fn check(&mut self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
         for (member, node) in nodes {
-            if let Some(term) = node.leads_in {
-                self.election_safety(term, *member)?;
+            if let Some(term) = node.leader_term {
+                self.check_election_safety(term, *member)?;
             }
         }
-        self.leader_append_only(nodes)?;
-        log_matching(nodes)?;
-        self.state_machine_safety(nodes)?;
-        self.leader_completeness(nodes)
+        self.check_leader_append_only(nodes)?;
+        check_log_matching(nodes)?;
+        self.check_state_machine_safety(nodes)?;
+        self.check_leader_completeness(nodes)
     }
 
     /// Records the leader of a term. Fails if the term already has a different leader.
-    pub fn election_safety(&mut self, term: u64, leader: MemberId) -> Result<(), Violation> {
+    pub fn check_election_safety(&mut self, term: u64, leader: MemberId) -> Result<(), Violation> {
         let first = *self.leaders.entry(term).or_insert(leader);
         if first == leader {
             return Ok(());
         }
-        let seen = format!("two leaders in term {term}: {first} and {leader}");
-        Err(Violation::new(Invariant::ElectionSafety, seen))
+        let details = format!("two leaders in term {term}: {first} and {leader}");
+        Err(Violation::new(Invariant::ElectionSafety, details))
     }
 
-    fn leader_append_only(&mut self, nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
+    fn check_leader_append_only(&mut self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
         for (index, (member, node)) in nodes.iter().enumerate() {
-            let Some(term) = node.leads_in else {
+            let Some(term) = node.leader_term else {
                 self.leader_logs.remove(&index);
                 continue;
             };
-            let before = self.leader_logs.insert(index, (node.life, term, node.log.clone()));
-            let Some((_, _, log)) = before.filter(|(life, led, _)| (*life, *led) == (node.life, term)) else {
+            let previous = self.leader_logs.insert(index, (node.epoch, term, node.log.clone()));
+            let Some((_, _, log)) =
+                previous.filter(|(epoch, previous_term, _)| (*epoch, *previous_term) == (node.epoch, term))
+            else {
                 continue;
             };
-            for (at, entry) in log.range(node.purged_length()..) {
-                let now = node.log.get(at);
-                if now != Some(entry) {
-                    let seen = format!("{member} leads in term {term} and had {entry:?}, now {now:?}");
-                    return Err(Violation::new(Invariant::LeaderAppendOnly, seen));
+            for (log_index, entry) in log.range(node.purged_length()..) {
+                let current = node.log.get(log_index);
+                if current != Some(entry) {
+                    let details = format!("{member} leads in term {term} and had {entry:?}, now {current:?}");
+                    return Err(Violation::new(Invariant::LeaderAppendOnly, details));
                 }
             }
         }
         Ok(())
     }
 
-    fn state_machine_safety(&mut self, nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
-        let violated = |seen| Err(Violation::new(Invariant::StateMachineSafety, seen));
+    fn check_state_machine_safety(&mut self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
+        let violation = |details| Err(Violation::new(Invariant::StateMachineSafety, details));
         for (member, node) in nodes {
-            let (upto, term) = match node.committed {
+            let (committed_len, term) = match node.committed {
                 Some((id, term)) if node.log.get(&id.index()).is_some_and(|entry| entry.log_id == id) => {
                     (id.index() + 1, term)
                 }
                 _ => (0, 0),
             };
             // Purged entries are committed, but their commit term is unknown.
-            let purged = node.just_purged.iter().map(|entry| (entry, u64::MAX));
-            let known = node.log.range(..upto).map(|(_, entry)| (entry, term));
-            for (entry, term) in known.chain(purged) {
-                let (first, in_term) =
+            let purged = node.newly_purged.iter().map(|entry| (entry, u64::MAX));
+            let committed_entries = node.log.range(..committed_len).map(|(_, entry)| (entry, term));
+            for (entry, term) in committed_entries.chain(purged) {
+                let (first, commit_term) =
                     self.committed.entry(entry.log_id.index()).or_insert_with(|| (entry.clone(), term));
-                *in_term = term.min(*in_term);
+                *commit_term = term.min(*commit_term);
                 if first != entry {
-                    return violated(format!("{member} has committed {entry:?}, before it was {first:?}"));
+                    return violation(format!("{member} has committed {entry:?}, before it was {first:?}"));
                 }
             }
             let Some(applied) = node.applied.as_ref() else { continue };
             let Some(last) = applied.last else { continue };
             let first = self.states.entry(last.index()).or_insert_with(|| applied.clone());
             if first != applied {
-                return violated(format!("{member} has applied {applied:?}, before it was {first:?}"));
+                return violation(format!("{member} has applied {applied:?}, before it was {first:?}"));
             }
         }
-        while self.states.len() > STATES {
+        while self.states.len() > MAX_RETAINED_STATES {
             self.states.pop_first();
         }
         Ok(())
     }
 
-    fn leader_completeness(&self, nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
+    fn check_leader_completeness(&self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
         for (member, node) in nodes {
-            let Some(term) = node.leads_in else { continue };
+            let Some(term) = node.leader_term else { continue };
             let entries = self.committed.range(node.purged_length()..);
-            for (at, (entry, _)) in entries.filter(|(_, (_, committed_in))| *committed_in < term) {
-                let found = node.log.get(at);
-                if found != Some(entry) {
-                    let seen =
-                        format!("{member} leads in term {term}, {entry:?} was committed before, it has {found:?}");
-                    return Err(Violation::new(Invariant::LeaderCompleteness, seen));
+            for (log_index, (entry, _)) in entries.filter(|(_, (_, commit_term))| *commit_term < term) {
+                let actual = node.log.get(log_index);
+                if actual != Some(entry) {
+                    let details =
+                        format!("{member} leads in term {term}, {entry:?} was committed before, it has {actual:?}");
+                    return Err(Violation::new(Invariant::LeaderCompleteness, details));
                 }
             }
         }
@@ -191,16 +193,17 @@ impl Invariants {
     }
 }
 
-fn log_matching(nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
-    for (place, (one, first)) in nodes.iter().enumerate() {
-        for (other, second) in &nodes[place + 1..] {
-            let mut matching = false;
+fn check_log_matching(nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
+    for (position, (first_id, first)) in nodes.iter().enumerate() {
+        for (second_id, second) in &nodes[position + 1..] {
+            let mut has_common_entry = false;
             for (index, entry) in first.log.iter().rev() {
-                let Some(found) = second.log.get(index) else { continue };
-                matching |= entry.log_id == found.log_id;
-                if matching && entry != found {
-                    let seen = format!("{one} and {other} differ before a common entry: {entry:?}, {found:?}");
-                    return Err(Violation::new(Invariant::LogMatching, seen));
+                let Some(actual) = second.log.get(index) else { continue };
+                has_common_entry |= entry.log_id == actual.log_id;
+                if has_common_entry && entry != actual {
+                    let details =
+                        format!("{first_id} and {second_id} differ before a common entry: {entry:?}, {actual:?}");
+                    return Err(Violation::new(Invariant::LogMatching, details));
                 }
             }
         }
@@ -212,62 +215,77 @@ fn log_matching(nodes: &[(MemberId, Observed)]) -> Result<(), Violation> {
 mod tests {
     use image_cloud_node::raft::types::Payload;
 
-    use super::super::raft_cluster::{member, record};
+    use super::super::raft_cluster::{member, test_command};
     use super::*;
 
     fn entry(term: u64, index: u64, number: u64) -> Entry {
-        Entry { log_id: LogId::new_term_index(term, index), payload: Payload::Normal(record(number)) }
+        Entry { log_id: LogId::new_term_index(term, index), payload: Payload::Normal(test_command(number)) }
     }
 
     /// Returns a node whose log entries have the given terms.
-    fn node(leads_in: Option<u64>, terms: &[u64], committed: Option<(u64, u64)>) -> Observed {
+    fn node(leader_term: Option<u64>, terms: &[u64], committed: Option<(u64, u64)>) -> NodeObservation {
         let log: BTreeMap<u64, Entry> =
             (0..).zip(terms).map(|(index, term)| (index, entry(*term, index, index))).collect();
         let committed = committed.map(|(index, vote)| (log[&index].log_id, vote));
-        Observed { leads_in, log, committed, ..Observed::default() }
+        NodeObservation { leader_term, log, committed, ..NodeObservation::default() }
     }
 
-    fn applied(index: u64, number: u64) -> Option<Applied> {
-        let mut applied = Applied { last: Some(LogId::new_term_index(1, index)), ..Applied::default() };
-        applied.state.apply(1, record(number), &mut Vec::new());
+    fn applied(index: u64, number: u64) -> Option<AppliedState> {
+        let mut applied = AppliedState { last: Some(LogId::new_term_index(1, index)), ..AppliedState::default() };
+        applied.state.apply(1, test_command(number), &mut Vec::new());
         Some(applied)
     }
 
     /// Checks successive observations of two nodes and returns the first violated invariant.
-    fn broken(moments: Vec<[Observed; 2]>) -> Option<Invariant> {
-        let mut invariants = Invariants::default();
-        let mut see = |nodes: [Observed; 2]| {
+    fn first_violation(observations: Vec<[NodeObservation; 2]>) -> Option<Invariant> {
+        let mut checker = InvariantChecker::default();
+        let mut check_step = |nodes: [NodeObservation; 2]| {
             let nodes: Vec<_> = nodes.into_iter().enumerate().map(|(index, node)| (member(index), node)).collect();
-            invariants.check(&nodes).err().map(|violation| violation.invariant)
+            checker.check(&nodes).err().map(|violation| violation.invariant)
         };
-        moments.into_iter().find_map(&mut see)
+        observations.into_iter().find_map(&mut check_step)
     }
 
     /// Each Raft safety violation is reported by name, with no false positives.
     #[test]
-    fn each_promise_can_be_seen_broken() {
+    fn each_violation_is_detected() {
         let follower = || node(None, &[], None);
-        let led = |terms: &[u64]| node(Some(3), terms, None);
-        assert_eq!(broken(vec![[led(&[1]), follower()], [led(&[1, 3]), node(Some(4), &[1, 4], None)]]), None);
-        assert_eq!(broken(vec![[led(&[1]), follower()], [follower(), led(&[1])]]), Some(Invariant::ElectionSafety));
+        let leader = |terms: &[u64]| node(Some(3), terms, None);
         assert_eq!(
-            broken(vec![[led(&[1, 3]), follower()], [led(&[1]), follower()]]),
+            first_violation(vec![[leader(&[1]), follower()], [leader(&[1, 3]), node(Some(4), &[1, 4], None)]]),
+            None
+        );
+        assert_eq!(
+            first_violation(vec![[leader(&[1]), follower()], [follower(), leader(&[1])]]),
+            Some(Invariant::ElectionSafety)
+        );
+        assert_eq!(
+            first_violation(vec![[leader(&[1, 3]), follower()], [leader(&[1]), follower()]]),
             Some(Invariant::LeaderAppendOnly)
         );
-        let restarted = Observed { life: 1, ..led(&[1]) };
-        assert_eq!(broken(vec![[led(&[1, 3]), follower()], [restarted, follower()]]), None);
-        assert_eq!(broken(vec![[led(&[1, 3]), node(None, &[2, 3], None)]]), Some(Invariant::LogMatching));
-        assert_eq!(broken(vec![[led(&[1, 2]), node(None, &[1, 3], None)]]), None);
-        let knew = node(None, &[1, 2], Some((1, 2)));
+        let restarted = NodeObservation { epoch: 1, ..leader(&[1]) };
+        assert_eq!(first_violation(vec![[leader(&[1, 3]), follower()], [restarted, follower()]]), None);
+        assert_eq!(first_violation(vec![[leader(&[1, 3]), node(None, &[2, 3], None)]]), Some(Invariant::LogMatching));
+        assert_eq!(first_violation(vec![[leader(&[1, 2]), node(None, &[1, 3], None)]]), None);
+        let with_commit = node(None, &[1, 2], Some((1, 2)));
         assert_eq!(
-            broken(vec![[knew.clone(), follower()], [knew.clone(), led(&[1])]]),
+            first_violation(vec![[with_commit.clone(), follower()], [with_commit.clone(), leader(&[1])]]),
             Some(Invariant::LeaderCompleteness)
         );
-        assert_eq!(broken(vec![[knew.clone(), follower()], [knew.clone(), led(&[1, 2, 3])]]), None);
-        let other = node(None, &[1, 3], Some((1, 3)));
-        assert_eq!(broken(vec![[knew, follower()], [follower(), other]]), Some(Invariant::StateMachineSafety));
-        let apply = |number| Observed { applied: applied(0, number), ..follower() };
-        assert_eq!(broken(vec![[apply(1), follower()], [apply(1), apply(1)]]), None);
-        assert_eq!(broken(vec![[apply(1), follower()], [follower(), apply(2)]]), Some(Invariant::StateMachineSafety));
+        assert_eq!(
+            first_violation(vec![[with_commit.clone(), follower()], [with_commit.clone(), leader(&[1, 2, 3])]]),
+            None
+        );
+        let conflicting = node(None, &[1, 3], Some((1, 3)));
+        assert_eq!(
+            first_violation(vec![[with_commit, follower()], [follower(), conflicting]]),
+            Some(Invariant::StateMachineSafety)
+        );
+        let apply = |number| NodeObservation { applied: applied(0, number), ..follower() };
+        assert_eq!(first_violation(vec![[apply(1), follower()], [apply(1), apply(1)]]), None);
+        assert_eq!(
+            first_violation(vec![[apply(1), follower()], [follower(), apply(2)]]),
+            Some(Invariant::StateMachineSafety)
+        );
     }
 }

@@ -1,44 +1,48 @@
-//! A cluster with registered users, driven through the `client` binary.
+//! A cluster with registered users, driven through the `run_client` binary.
 
 use std::fs;
 use std::path::PathBuf;
 
-use crate::{PATIENT, TestCluster, picture};
+use crate::{RELAXED_TIMINGS, TestCluster, test_png};
 
 /// A cluster plus a directory for the users' keys and images.
-pub struct Story {
+pub struct SharingFixture {
     pub cluster: TestCluster,
     directory: tempfile::TempDir,
     pub original: Vec<u8>,
 }
 
-impl Story {
+impl SharingFixture {
     /// Starts one node and registers the users.
-    pub async fn begin(people: &[&str]) -> Story {
-        Story::begin_with(people, "").await
+    pub async fn start(users: &[&str]) -> SharingFixture {
+        SharingFixture::start_with_config(users, "").await
     }
 
-    /// Like [`Story::begin`], with extra configuration appended.
-    pub async fn begin_with(people: &[&str], more: &str) -> Story {
-        Story::on_nodes(1, people, more).await
+    /// Like [`SharingFixture::start`], with extra configuration appended.
+    pub async fn start_with_config(users: &[&str], extra_config: &str) -> SharingFixture {
+        SharingFixture::start_with_nodes(1, users, extra_config).await
     }
 
-    /// Like [`Story::begin_with`], for tests of replication, forwarding or faults.
-    pub async fn on_nodes(nodes: u16, people: &[&str], more: &str) -> Story {
-        Story::with_cluster(TestCluster::start(nodes, &format!("{PATIENT}{more}")).await, people).await
+    /// Like [`SharingFixture::start_with_config`], for tests of replication, forwarding or faults.
+    pub async fn start_with_nodes(nodes: u16, users: &[&str], extra_config: &str) -> SharingFixture {
+        SharingFixture::with_cluster(
+            TestCluster::start(nodes, &format!("{RELAXED_TIMINGS}{extra_config}")).await,
+            users,
+        )
+        .await
     }
 
     /// Registers the users in a cluster whose nodes are already spawned.
-    pub async fn with_cluster(cluster: TestCluster, people: &[&str]) -> Story {
-        cluster.settled().await;
+    pub async fn with_cluster(cluster: TestCluster, users: &[&str]) -> SharingFixture {
+        cluster.wait_until_stable().await;
         let directory = tempfile::tempdir().unwrap();
-        let original = picture(7);
+        let original = test_png(7);
         fs::write(directory.path().join("photo.png"), &original).unwrap();
-        let story = Story { cluster, directory, original };
-        for name in people {
-            story.done(&format!("register {name}")).await;
+        let fixture = SharingFixture { cluster, directory, original };
+        for name in users {
+            fixture.run_ok(&format!("register {name}")).await;
         }
-        story
+        fixture
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -50,27 +54,27 @@ impl Story {
     }
 
     /// Replaces `@` in the arguments with the fixture's directory and appends the `--keys` option.
-    pub fn words(&self, arguments: &str) -> String {
-        let here = format!("{}/", self.directory.path().display());
-        format!("{} --keys {}", arguments.replace('@', &here), self.path("keys").display())
+    pub fn expand_args(&self, arguments: &str) -> String {
+        let prefix = format!("{}/", self.directory.path().display());
+        format!("{} --keys {}", arguments.replace('@', &prefix), self.path("keys").display())
     }
 
-    /// Runs `client`.
-    pub async fn client(&self, arguments: &str) -> (i32, String, String) {
-        self.cluster.client(&self.words(arguments)).await
+    /// Runs `run_client`.
+    pub async fn run_client(&self, arguments: &str) -> (i32, String, String) {
+        self.cluster.run_client(&self.expand_args(arguments)).await
     }
 
-    /// Runs `client`, asserts that it succeeds, and returns stdout followed by stderr.
-    pub async fn done(&self, arguments: &str) -> String {
-        let (code, stdout, stderr) = self.client(arguments).await;
+    /// Runs `run_client`, asserts that it succeeds, and returns stdout followed by stderr.
+    pub async fn run_ok(&self, arguments: &str) -> String {
+        let (code, stdout, stderr) = self.run_client(arguments).await;
         assert_eq!(code, 0, "client {arguments}: {stderr}");
         stdout + stderr.as_str()
     }
 
-    /// Runs `client`, asserts that it exits with `code`, and returns stderr.
-    pub async fn ends(&self, code: i32, arguments: &str) -> String {
-        let (found, stdout, stderr) = self.client(arguments).await;
-        assert_eq!(found, code, "client {arguments}: {stdout}{stderr}");
+    /// Runs `run_client`, asserts that it exits with `code`, and returns stderr.
+    pub async fn run_expecting(&self, code: i32, arguments: &str) -> String {
+        let (actual, stdout, stderr) = self.run_client(arguments).await;
+        assert_eq!(actual, code, "client {arguments}: {stdout}{stderr}");
         stderr
     }
 }

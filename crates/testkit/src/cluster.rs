@@ -12,22 +12,22 @@ use image_cloud_base::config::secrets::AdminToken;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::event::{Event, EventKind};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::{self, Batch, StateHash, Written};
-use image_cloud_base::protocol::membership::PEER_PORT_DISTANCE;
+use image_cloud_base::protocol::kv::{self, Batch, StateHash, WriteResponse};
+use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::state_sync::FailCommand;
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
 use image_cloud_base::time::now;
-use image_cloud_client::runner::{Processes, free_place};
+use image_cloud_client::runner::{NodeProcesses, find_free_addresses};
 use image_cloud_client::{ClientError, Cluster};
 use rustix::process::Signal;
 
-use crate::wait::{DEADLINE, wait_for};
+use crate::wait::{WAIT_TIMEOUT, wait_for};
 
 /// Election timings for tests that do not measure failover speed. A slow leader is not deposed, a nominee with a slow
 /// disk is not skipped, and the long tick and heartbeat intervals keep an idle cluster cheap. More `[election]` keys
 /// can be appended.
-pub const PATIENT: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 1500\nraft_election_min_ms = 2000\n\
+pub const RELAXED_TIMINGS: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 1500\nraft_election_min_ms = 2000\n\
     raft_election_max_ms = 3000\nround_timeout_ms = 600\nnominee_timeout_ms = 1500\ndisk_stall_ms = 20000\n";
 
 /// A cluster of node processes.
@@ -36,37 +36,37 @@ pub struct TestCluster {
     /// The HTTP and peer ports of each node.
     ports: BTreeMap<u16, (u16, u16)>,
     /// Maps harness IDs to node IDs where they differ. During a replacement, two processes share one node ID.
-    nodes: BTreeMap<u16, u16>,
-    processes: Processes,
+    node_ids: BTreeMap<u16, u16>,
+    processes: NodeProcesses,
     http: reqwest::Client,
     /// The node binary. Benchmarks override it to compare two builds.
-    pub program: PathBuf,
+    pub binary: PathBuf,
 }
 
 fn free_ports() -> (u16, u16) {
-    let place = free_place().expect("there are free ports");
-    (place.http.port(), place.peer.port())
+    let addresses = find_free_addresses().expect("no free ports");
+    (addresses.http.port(), addresses.peer.port())
 }
 
 /// Like [`free_ports`], but the peer port is the default: the HTTP port + 1000.
-fn free_ports_beside() -> (u16, u16) {
-    let beside = |(http, _)| (http, http + PEER_PORT_DISTANCE);
+fn free_ports_with_default_offset() -> (u16, u16) {
+    let with_default_peer_port = |(http, _)| (http, http + PEER_PORT_OFFSET);
     let is_free = |(_, peer): &(u16, u16)| TcpListener::bind((Ipv4Addr::LOCALHOST, *peer)).is_ok();
-    std::iter::repeat_with(free_ports).take(1000).map(beside).find(is_free).expect("there are free ports")
+    std::iter::repeat_with(free_ports).take(1000).map(with_default_peer_port).find(is_free).expect("no free ports")
 }
 
 impl TestCluster {
     /// Configures nodes that run without a configuration file, so each peer port is the HTTP port + 1000. Does not
     /// start them.
-    pub fn without_file(nodes: u16) -> TestCluster {
+    pub fn without_config_file(nodes: u16) -> TestCluster {
         let mut cluster = TestCluster::configure(nodes, "");
         fs::remove_file(cluster.directory().join("cluster.toml")).unwrap();
-        cluster.ports.values_mut().for_each(|ports| *ports = free_ports_beside());
+        cluster.ports.values_mut().for_each(|ports| *ports = free_ports_with_default_offset());
         cluster
     }
 
-    /// Writes a configuration for `nodes` nodes with `more` appended. Does not start them.
-    pub fn configure(nodes: u16, more: &str) -> TestCluster {
+    /// Writes a configuration for `nodes` nodes with `extra_config` appended. Does not start them.
+    pub fn configure(nodes: u16, extra_config: &str) -> TestCluster {
         let directory = tempfile::tempdir().unwrap();
         let mut text = format!("data = {:?}\n", directory.path().join("data"));
         let mut ports = BTreeMap::new();
@@ -75,43 +75,43 @@ impl TestCluster {
             ports.insert(id, (http, peer));
             text += &format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n");
         }
-        fs::write(directory.path().join("cluster.toml"), text + more).unwrap();
+        fs::write(directory.path().join("cluster.toml"), text + extra_config).unwrap();
         let http = reqwest::Client::builder()
             .user_agent("image-cloud-tests")
             .timeout(Duration::from_secs(10))
             .build()
             .unwrap();
-        let program = crate::paths::binary("cloud-node");
-        let (nodes, processes) = (BTreeMap::new(), Processes::default());
-        TestCluster { directory, ports, nodes, processes, http, program }
+        let binary = crate::paths::binary("cloud-node");
+        let (node_ids, processes) = (BTreeMap::new(), NodeProcesses::default());
+        TestCluster { directory, ports, node_ids, processes, http, binary }
     }
 
     /// Assigns new ports to all nodes in the configuration file.
-    pub fn change_ports(&mut self) {
+    pub fn reassign_ports(&mut self) {
         let file = self.directory().join("cluster.toml");
         let mut text = fs::read_to_string(&file).unwrap();
         for (http, peer) in self.ports.values_mut() {
-            let fresh = free_ports();
-            text = text.replace(&format!(":{http}\""), &format!(":{}\"", fresh.0));
-            text = text.replace(&format!(":{peer}\""), &format!(":{}\"", fresh.1));
-            (*http, *peer) = fresh;
+            let new_ports = free_ports();
+            text = text.replace(&format!(":{http}\""), &format!(":{}\"", new_ports.0));
+            text = text.replace(&format!(":{peer}\""), &format!(":{}\"", new_ports.1));
+            (*http, *peer) = new_ports;
         }
         fs::write(file, text).unwrap();
     }
 
     /// Starts all nodes and waits until all are Active and agree on the coordinator.
-    pub async fn start(nodes: u16, more: &str) -> TestCluster {
-        let mut cluster = TestCluster::configure(nodes, more);
+    pub async fn start(nodes: u16, extra_config: &str) -> TestCluster {
+        let mut cluster = TestCluster::configure(nodes, extra_config);
         for id in 1..=nodes {
             cluster.spawn(id);
         }
-        cluster.settled().await;
+        cluster.wait_until_stable().await;
         cluster
     }
 
-    /// Starts a one-node cluster with [`PATIENT`] timings: the cheapest fixture.
-    pub async fn single(more: &str) -> TestCluster {
-        TestCluster::start(1, &format!("{PATIENT}{more}")).await
+    /// Starts a one-node cluster with [`RELAXED_TIMINGS`] timings: the cheapest fixture.
+    pub async fn single(extra_config: &str) -> TestCluster {
+        TestCluster::start(1, &format!("{RELAXED_TIMINGS}{extra_config}")).await
     }
 
     /// Returns the PIDs of the running nodes.
@@ -121,61 +121,61 @@ impl TestCluster {
 
     /// Starts one node.
     pub fn spawn(&mut self, id: u16) {
-        self.spawn_with(id, &[]);
+        self.spawn_with_args(id, &[]);
     }
 
     /// Starts one node with extra arguments.
-    pub fn spawn_with(&mut self, id: u16, arguments: &[&str]) {
-        self.spawn_command(id, arguments, &[]);
+    pub fn spawn_with_args(&mut self, id: u16, arguments: &[&str]) {
+        self.spawn_node(id, arguments, &[]);
     }
 
     /// Starts one node with extra environment variables.
-    pub fn spawn_in(&mut self, id: u16, environment: &[(&str, PathBuf)]) {
-        self.spawn_command(id, &[], environment);
+    pub fn spawn_with_env(&mut self, id: u16, environment: &[(&str, PathBuf)]) {
+        self.spawn_node(id, &[], environment);
     }
 
-    fn spawn_command(&mut self, id: u16, arguments: &[&str], environment: &[(&str, PathBuf)]) {
-        let mut command = Command::new(&self.program);
+    fn spawn_node(&mut self, id: u16, arguments: &[&str], environment: &[(&str, PathBuf)]) {
+        let mut command = Command::new(&self.binary);
         command
-            .arg(self.node(id).to_string())
+            .arg(self.node_id(id).to_string())
             .arg("--config")
             .arg(self.directory.path().join("cluster.toml"))
             .args(arguments)
             .envs(environment.iter().map(|(name, value)| (name, value)));
-        self.spawn_as(id, &mut command);
+        self.spawn_with_command(id, &mut command);
     }
 
     /// Starts one node with a custom command.
-    pub fn spawn_as(&mut self, id: u16, command: &mut Command) {
+    pub fn spawn_with_command(&mut self, id: u16, command: &mut Command) {
         let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
         self.processes.start(NodeId(id), command.stdout(log.try_clone().unwrap()).stderr(log)).unwrap();
     }
 
     /// Returns the node ID of the process with harness ID `id`.
-    pub fn node(&self, id: u16) -> u16 {
-        self.nodes.get(&id).copied().unwrap_or(id)
+    pub fn node_id(&self, id: u16) -> u16 {
+        self.node_ids.get(&id).copied().unwrap_or(id)
     }
 
     /// Starts a node with an empty data directory and new addresses, under harness ID `id`. The node waits to be
     /// admitted.
     pub fn join(&mut self, id: u16, node: u16) {
         self.ports.insert(id, free_ports());
-        self.nodes.insert(id, node);
-        self.spawn_elsewhere(id, &["--join"]);
+        self.node_ids.insert(id, node);
+        self.spawn_unconfigured(id, &["--join"]);
     }
 
     /// Starts or restarts a node whose addresses and data directory are not in the configuration file.
-    pub fn spawn_elsewhere(&mut self, id: u16, more: &[&str]) {
+    pub fn spawn_unconfigured(&mut self, id: u16, extra_arguments: &[&str]) {
         let directory = self.directory().join(format!("elsewhere-{id}"));
         let (http, peer) = (self.http_address(id).to_string(), self.peer_address(id).to_string());
         let arguments = ["--listen", &http, "--peer-listen", &peer, "--data", directory.to_str().unwrap()];
-        self.spawn_with(id, &[&arguments[..], more].concat());
+        self.spawn_with_args(id, &[&arguments[..], extra_arguments].concat());
     }
 
     /// Returns the `members CHANGE NODE` arguments, including the process's addresses.
-    pub fn change(&self, change: &str, id: u16) -> String {
-        let (node, http, peer) = (self.node(id), self.http_address(id), self.peer_address(id));
-        format!("members {change} {node} {http} --peer {peer}")
+    pub fn membership_command(&self, membership_command: &str, id: u16) -> String {
+        let (node, http, peer) = (self.node_id(id), self.http_address(id), self.peer_address(id));
+        format!("members {membership_command} {node} {http} --peer {peer}")
     }
 
     /// Deletes a node's data directory.
@@ -225,13 +225,13 @@ impl TestCluster {
     /// Sends SIGTERM and asserts that the node exits with code 0.
     pub async fn stop(&mut self, id: u16) {
         self.signal(id, Signal::TERM);
-        let status = self.ended(id).await;
-        assert!(status.success(), "node {id} stopped with {status}:\n{}", self.log(id));
+        let status = self.wait_for_exit(id).await;
+        assert!(status.success(), "node {id} exited with {status}:\n{}", self.log(id));
     }
 
     /// Waits for a node to exit on its own.
-    pub async fn ended(&mut self, id: u16) -> ExitStatus {
-        wait_for(&format!("node {id} ends"), async || self.processes.ended_one(NodeId(id))).await
+    pub async fn wait_for_exit(&mut self, id: u16) -> ExitStatus {
+        wait_for(&format!("node {id} exits"), async || self.processes.reap_node(NodeId(id))).await
     }
 
     pub fn running(&self) -> Vec<u16> {
@@ -245,8 +245,8 @@ impl TestCluster {
     }
 
     /// Like [`TestCluster::status`], but retries until the node responds, which can be slow on a busy machine.
-    pub async fn status_of(&self, id: u16) -> NodeStatus {
-        wait_for(&format!("node {id} answers"), async || self.status(id).await).await
+    pub async fn wait_for_status(&self, id: u16) -> NodeStatus {
+        wait_for(&format!("node {id} responds"), async || self.status(id).await).await
     }
 
     pub async fn events(&self, id: u16) -> Vec<Event> {
@@ -259,7 +259,7 @@ impl TestCluster {
         AdminToken::read(&self.directory().join("data/cluster/admin.token")).unwrap()
     }
 
-    pub async fn fail(&self, id: u16, duration: Duration) {
+    pub async fn inject_failure(&self, id: u16, duration: Duration) {
         let command = FailCommand { duration_ms: duration.as_millis() as u64 };
         let request = self.http.post(self.url(id) + route::FAIL).bearer_auth(self.admin_token().secret());
         let request = request.header("content-type", "application/json");
@@ -267,7 +267,7 @@ impl TestCluster {
         assert_eq!(response.status().as_u16(), 202);
     }
 
-    /// Returns a `client` command configured for this cluster.
+    /// Returns a `run_client` command configured for this cluster.
     pub fn client_command(&self, arguments: &str) -> tokio::process::Command {
         let mut command = tokio::process::Command::new(crate::paths::binary("client"));
         command.args(arguments.split_whitespace()).arg("--config").arg(self.directory.path().join("cluster.toml"));
@@ -275,16 +275,16 @@ impl TestCluster {
         command
     }
 
-    /// Runs the `client` binary and returns its exit code, stdout and stderr.
-    pub async fn client(&self, arguments: &str) -> (i32, String, String) {
+    /// Runs the `run_client` binary and returns its exit code, stdout and stderr.
+    pub async fn run_client(&self, arguments: &str) -> (i32, String, String) {
         let output = self.client_command(arguments).output().await.unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
     }
 
-    /// Runs the `client` binary and asserts that it succeeds.
-    pub async fn done(&self, arguments: &str) {
-        let (code, _, stderr) = self.client(arguments).await;
+    /// Runs the `run_client` binary and asserts that it succeeds.
+    pub async fn run_client_ok(&self, arguments: &str) {
+        let (code, _, stderr) = self.run_client(arguments).await;
         assert_eq!(code, 0, "client {arguments}: {stderr}");
     }
 
@@ -301,14 +301,14 @@ impl TestCluster {
     }
 
     /// Waits until all running nodes are Active and agree on a running coordinator.
-    pub async fn settled(&self) -> Leadership {
-        self.settled_after(0).await
+    pub async fn wait_until_stable(&self) -> Leadership {
+        self.wait_until_stable_after(0).await
     }
 
-    /// Like [`TestCluster::settled`], but requires a term later than `term`.
-    pub async fn settled_after(&self, term: u64) -> Leadership {
+    /// Like [`TestCluster::wait_until_stable`], but requires a term later than `term`.
+    pub async fn wait_until_stable_after(&self, term: u64) -> Leadership {
         let running = self.running();
-        wait_for("the cluster settles", async || {
+        wait_for("the cluster is stable", async || {
             let mut coordinators = Vec::new();
             for id in &running {
                 let status = self.status(*id).await?;
@@ -319,14 +319,14 @@ impl TestCluster {
             }
             let first = coordinators[0];
             let agreed = coordinators.iter().all(|coordinator| *coordinator == first);
-            let leads = running.iter().any(|id| self.node(*id) == first.node.0);
-            (agreed && first.term.0 > term && leads).then_some(first)
+            let is_running = running.iter().any(|id| self.node_id(*id) == first.node.0);
+            (agreed && first.term.0 > term && is_running).then_some(first)
         })
         .await
     }
 
     /// Waits until the nodes have applied the same entries, then asserts that their state hashes match.
-    pub async fn replicas_are_equal(&self, nodes: &[u16]) {
+    pub async fn assert_replicas_converge(&self, nodes: &[u16]) {
         let hashes = wait_for("all nodes have applied the same entries", async || {
             let mut hashes: Vec<StateHash> = Vec::new();
             for node in nodes {
@@ -340,18 +340,21 @@ impl TestCluster {
     }
 
     /// Returns the winner of each term, according to these nodes' events. Panics if a term has two winners.
-    pub async fn won_terms(&self, nodes: &[u16]) -> BTreeMap<u64, NodeId> {
-        let mut won = BTreeMap::new();
+    pub async fn winners_by_term(&self, nodes: &[u16]) -> BTreeMap<u64, NodeId> {
+        let mut winners = BTreeMap::new();
         for id in nodes {
             for event in self.events(*id).await {
                 if let EventKind::Elected(result) = event.what {
                     let Leadership { term, node } = result.coordinator;
-                    let before = won.insert(term.0, node);
-                    assert!(before.is_none_or(|before| before == node), "term {term} was won by {before:?} and {node}");
+                    let previous = winners.insert(term.0, node);
+                    assert!(
+                        previous.is_none_or(|previous| previous == node),
+                        "term {term} was won by {previous:?} and {node}"
+                    );
                 }
             }
         }
-        won
+        winners
     }
 }
 
@@ -370,12 +373,12 @@ impl Drop for TestCluster {
 
 /// Retries a write under the same ID until it has a definite outcome or the deadline passes. A cluster that has lost
 /// quorum for one second rejects writes immediately, which can happen spuriously on a busy machine.
-pub async fn write(users: &Cluster, id: RequestId, batch: &Batch) -> Result<Written, ClientError> {
-    let end = now() + DEADLINE;
+pub async fn write_with_retries(client: &Cluster, id: RequestId, batch: &Batch) -> Result<WriteResponse, ClientError> {
+    let deadline = now() + WAIT_TIMEOUT;
     loop {
-        let outcome = users.write(id, batch).await;
-        let refusal = outcome.as_ref().err().and_then(ClientError::refusal);
-        if !matches!(refusal, Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) || now() > end {
+        let outcome = client.write(id, batch).await;
+        let code = outcome.as_ref().err().and_then(ClientError::problem_code);
+        if !matches!(code, Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) || now() > deadline {
             return outcome;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,4 @@
-//! Runs the `demo` binary in a temporary directory and checks that it cleans up after itself.
+//! Runs the `demo_command` binary in a temporary directory and checks that it cleans up after itself.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::picture;
+use crate::test_png;
 use crate::wait::eventually_within;
 
 /// Timeout for any step, generous enough for a busy machine.
-const DEADLINE: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub struct Place {
+pub struct DemoSandbox {
     pub directory: tempfile::TempDir,
 }
 
-impl Place {
-    #[expect(clippy::new_without_default, reason = "it creates files")]
-    pub fn new() -> Place {
+impl DemoSandbox {
+    #[expect(clippy::new_without_default, reason = "the constructor creates files")]
+    pub fn new() -> DemoSandbox {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("tmp")).unwrap();
         fs::create_dir(directory.path().join("pictures")).unwrap();
         for seed in [1, 2] {
-            fs::write(directory.path().join(format!("pictures/{seed}.png")), picture(seed)).unwrap();
+            fs::write(directory.path().join(format!("pictures/{seed}.png")), test_png(seed)).unwrap();
         }
-        Place { directory }
+        DemoSandbox { directory }
     }
 
-    pub fn out(&self) -> PathBuf {
+    pub fn output_dir(&self) -> PathBuf {
         self.directory.path().join("out")
     }
 
     /// Returns a demo command whose temporary and working directories are in the sandbox. It uses small images by
     /// default to limit CPU load.
-    pub fn demo(&self, arguments: &[&str]) -> Command {
-        let mut command = self.program(&["--seed", "7"]);
+    pub fn demo_command(&self, arguments: &[&str]) -> Command {
+        let mut command = self.base_command(&["--seed", "7"]);
         if !arguments.contains(&"--images") {
             command.args(["--images", "pictures"]);
         }
@@ -45,16 +45,16 @@ impl Place {
     }
 
     /// Returns a `demo tour` command that runs in the sandbox.
-    pub fn tour(&self) -> Command {
-        self.program(&["tour"])
+    pub fn tour_command(&self) -> Command {
+        self.base_command(&["tour"])
     }
 
-    pub fn program(&self, arguments: &[&str]) -> Command {
+    pub fn base_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(crate::paths::binary("demo"));
         command
             .args(arguments)
             .arg("--out")
-            .arg(self.out())
+            .arg(self.output_dir())
             .env("TMPDIR", self.directory.path().join("tmp"))
             .env_remove("RUST_LOG")
             .current_dir(self.directory.path())
@@ -65,7 +65,7 @@ impl Place {
     }
 
     pub fn report(&self) -> Value {
-        serde_json::from_str(&fs::read_to_string(self.out().join("report.json")).unwrap()).unwrap()
+        serde_json::from_str(&fs::read_to_string(self.output_dir().join("report.json")).unwrap()).unwrap()
     }
 
     /// Returns the secrets of the cluster running in the sandbox.
@@ -79,25 +79,25 @@ impl Place {
     }
 
     /// Counts the node processes whose command line refers to the sandbox.
-    pub fn nodes(&self) -> usize {
-        let mark = self.directory.path().display().to_string();
+    pub fn count_node_processes(&self) -> usize {
+        let marker = self.directory.path().display().to_string();
         let processes = fs::read_dir("/proc").unwrap().flatten();
-        let lines = processes.filter_map(|entry| fs::read_to_string(entry.path().join("cmdline")).ok());
-        lines.filter(|line| line.contains("__node") && line.contains(&mark)).count()
+        let command_lines = processes.filter_map(|entry| fs::read_to_string(entry.path().join("cmdline")).ok());
+        command_lines.filter(|line| line.contains("__node") && line.contains(&marker)).count()
     }
 
-    pub fn assert_nothing_is_left(&self) {
-        wait_for("every node ends", || self.nodes() == 0);
+    pub fn assert_cleaned_up(&self) {
+        wait_for("all nodes exit", || self.count_node_processes() == 0);
         let directory = self.directory.path().join("tmp");
         wait_for("the temporary directory is removed", || fs::read_dir(&directory).unwrap().count() == 0);
     }
 }
 
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually_within(DEADLINE, what, || condition().then_some(()));
+pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
+    eventually_within(STEP_TIMEOUT, description, || condition().then_some(()));
 }
 
-pub fn told(output: &Output) -> String {
+pub fn combined_output(output: &Output) -> String {
     format!("{}\n{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 

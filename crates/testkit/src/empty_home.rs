@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 /// A command's exit code and output.
-pub struct Told {
+pub struct CommandOutcome {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
 /// Runs a command with `home` as its home and working directory. The only other environment variable is `PATH`.
-pub fn told(mut command: Command, home: &Path, arguments: &str, input: &str) -> Told {
+pub fn run_in_home(mut command: Command, home: &Path, arguments: &str, input: &str) -> CommandOutcome {
     command.args(arguments.split_whitespace()).env_clear().env("HOME", home).current_dir(home);
     command.env("PATH", std::env::var_os("PATH").unwrap());
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -23,25 +23,25 @@ pub fn told(mut command: Command, home: &Path, arguments: &str, input: &str) -> 
     let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
     let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     println!("{arguments}: {status}\n{stdout}{stderr}");
-    Told { code: status.code(), stdout, stderr }
+    CommandOutcome { code: status.code(), stdout, stderr }
 }
 
-impl Told {
+impl CommandOutcome {
     #[track_caller]
-    pub fn done(self) -> String {
+    pub fn expect_success(self) -> String {
         assert_eq!(self.code, Some(0), "{}", self.stderr);
         self.stdout
     }
 
-    /// Asserts that the command exited with `code` and printed a one-line error containing `words`.
+    /// Asserts that the command exited with `code` and printed a one-line error containing `expected`.
     #[track_caller]
-    pub fn refused(self, code: i32, words: &str) {
+    pub fn expect_failure(self, code: i32, expected: &str) {
         assert_eq!(self.code, Some(code), "{}", self.stderr);
-        assert!(self.stderr.contains(words) && self.stderr.trim_end().lines().count() == 1, "{}", self.stderr);
+        assert!(self.stderr.contains(expected) && self.stderr.trim_end().lines().count() == 1, "{}", self.stderr);
     }
 }
 
-pub fn directory(parent: &Path, name: &str) -> PathBuf {
+pub fn create_dir(parent: &Path, name: &str) -> PathBuf {
     let path = parent.join(name);
     fs::create_dir(&path).unwrap();
     path

@@ -9,8 +9,8 @@ use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
 use crate::TestCluster;
 
-/// Runs the `client` binary against the cluster.
-pub fn client(cluster: &TestCluster, arguments: &[&str]) -> Output {
+/// Runs the `run_client` binary against the cluster.
+pub fn run_client(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let config = cluster.directory().join("cluster.toml");
     let mut command = Command::new(crate::paths::binary("client"));
     command.args(arguments).arg("--config").arg(config).stdin(Stdio::null()).output().unwrap()
@@ -18,14 +18,14 @@ pub fn client(cluster: &TestCluster, arguments: &[&str]) -> Output {
 
 /// Asserts the process's exit code and stdout.
 #[track_caller]
-pub fn check(output: &Output, code: i32, stdout: &str) {
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{error}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), stdout, "{error}");
+pub fn assert_output(output: &Output, code: i32, stdout: &str) {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), stdout, "{stderr}");
 }
 
 /// Creates a library client for the given nodes.
-pub fn library(cluster: &TestCluster, nodes: &[u16]) -> Cluster {
+pub fn connect(cluster: &TestCluster, nodes: &[u16]) -> Cluster {
     let addresses = nodes.iter().map(|node| cluster.url(*node).parse().unwrap()).collect();
     Cluster::new(ClientSettings::new(addresses, 7)).unwrap()
 }
@@ -39,11 +39,11 @@ pub fn add(key: &str, by: i64, floor: i64) -> Batch {
     Batch { operations: vec![BatchOperation::Add { key: key.to_owned(), by, floor: Some(floor) }] }
 }
 
-pub fn id(number: u64) -> RequestId {
+pub fn request_id(number: u64) -> RequestId {
     RequestId(u128::from(number).to_be_bytes())
 }
 
-pub fn code(error: &ClientError) -> Option<ProblemCode> {
+pub fn problem_code(error: &ClientError) -> Option<ProblemCode> {
     match error {
         ClientError::Exchange { source: image_cloud_client::AttemptError::Refused(problem), .. } => Some(problem.code),
         _ => None,

@@ -1,6 +1,6 @@
 //! Shared helpers for the integration tests and benchmarks: real clusters, fault injection, and waiting on conditions.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+#![allow(clippy::unwrap_used, reason = "tests and their helpers report failures by panicking")]
 
 mod cli_fixture;
 mod cluster;
@@ -22,22 +22,22 @@ pub mod users;
 pub mod wait;
 pub mod web;
 
-pub use cli_fixture::Story;
-pub use cluster::{PATIENT, TestCluster, write};
-pub use wait::{DEADLINE, wait_for};
+pub use cli_fixture::SharingFixture;
+pub use cluster::{RELAXED_TIMINGS, TestCluster, write_with_retries};
+pub use wait::{WAIT_TIMEOUT, wait_for};
 
 /// Held by every stress test: exclusively by timing-sensitive tests that need the host to themselves, and shared by the
 /// rest.
-pub static MACHINE: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
+pub static HOST_LOCK: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
 
 /// Reads a numeric environment variable, used to scale up a test.
-pub fn from_environment(name: &str, default: u64) -> u64 {
+pub fn env_or(name: &str, default: u64) -> u64 {
     let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"));
     std::env::var(name).map_or(default, parse)
 }
 
 /// Returns a small PNG whose pixels depend on `seed`.
-pub fn picture(seed: u8) -> Vec<u8> {
+pub fn test_png(seed: u8) -> Vec<u8> {
     let image = image::RgbImage::from_fn(96, 64, |x, y| image::Rgb([seed, (x * 2) as u8, (y * 3) as u8 ^ seed]));
     let mut file = std::io::Cursor::new(Vec::new());
     image.write_to(&mut file, image::ImageFormat::Png).unwrap();

@@ -9,83 +9,83 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkAnswer, BulkRequest, Item, Written};
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkRequest, BulkResult, KvItem, WriteResponse};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::time;
 use image_cloud_client::{AttemptError, ClientError, ClientSettings, Cluster, Consistency};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sim::history::{Answer, Call, NEVER, Question, Seen, Told, by_index};
+use sim::history::{Call, KvRequest, KvResponse, NEVER, ResponsePayload, VersionedValue, by_index};
 
 use crate::TestCluster;
 use crate::nemesis::Nemesis;
 
-const KEYS: usize = 8;
-const COUNTERS: usize = 2;
+const KEY_COUNT: usize = 8;
+const COUNTER_COUNT: usize = 2;
 
 /// Timeout after which a call's outcome is unknown. One client in ten uses the short timeout, so that histories include
 /// unknown outcomes.
-const PATIENCE: Duration = Duration::from_secs(5);
-const LITTLE_PATIENCE: Duration = Duration::from_millis(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const SHORT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A test client. It remembers the last value that it read, for compare-and-swap.
-struct Caller {
-    number: usize,
-    users: Cluster,
+struct HistoryClient {
+    index: usize,
+    client: Cluster,
     rng: SmallRng,
-    last_seen: Option<(Bytes, Seen)>,
+    last_seen: Option<(Bytes, VersionedValue)>,
 }
 
-impl Caller {
-    fn new(cluster: &TestCluster, nodes: u16, number: usize, seed: u64) -> Caller {
+impl HistoryClient {
+    fn new(cluster: &TestCluster, nodes: u16, index: usize, seed: u64) -> HistoryClient {
         let addresses = (1..=nodes).map(|node| cluster.url(node).parse().unwrap()).collect();
         let mut settings = ClientSettings::new(addresses, seed);
-        settings.request_deadline = if number % 10 == 1 { LITTLE_PATIENCE } else { PATIENCE };
-        let users = Cluster::new(settings).unwrap();
-        Caller { number, users, rng: SmallRng::seed_from_u64(seed), last_seen: None }
+        settings.request_deadline = if index % 10 == 1 { SHORT_CALL_TIMEOUT } else { CALL_TIMEOUT };
+        let client = Cluster::new(settings).unwrap();
+        HistoryClient { index, client, rng: SmallRng::seed_from_u64(seed), last_seen: None }
     }
 
-    async fn calls(mut self, count: usize) -> Vec<Call> {
+    async fn run(mut self, count: usize) -> Vec<Call> {
         let mut calls = Vec::with_capacity(count);
         for round in 0..count {
-            let made = self.call(round).await;
-            if made.iter().all(|call| call.answer.is_none()) {
+            let round_calls = self.run_round(round).await;
+            if round_calls.iter().all(|call| call.response.is_none()) {
                 // Back off: with no node responding, calls would fail in a tight loop and test nothing.
                 tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..250))).await;
             }
-            calls.extend(made);
+            calls.extend(round_calls);
         }
         calls
     }
 
     /// Makes one call, or two in a bulk request.
-    async fn call(&mut self, round: usize) -> Vec<Call> {
-        let key = format!("k{}", self.rng.random_range(0..KEYS));
-        let counter = format!("n{}", self.rng.random_range(0..COUNTERS));
+    async fn run_round(&mut self, round: usize) -> Vec<Call> {
+        let key = format!("k{}", self.rng.random_range(0..KEY_COUNT));
+        let counter = format!("n{}", self.rng.random_range(0..COUNTER_COUNT));
         let kind = self.rng.random_range(0..20);
-        let began = time::now().0;
-        let made = match kind {
+        let start = time::now().0;
+        let round_calls = match kind {
             0..6 => vec![self.get(key).await],
             6 => vec![self.get(counter).await],
             7 => vec![self.list().await],
             _ => {
-                let operations = self.operations(kind, key.clone(), counter, round);
-                match self.number % 2 {
+                let operations = self.build_operations(kind, key.clone(), counter, round);
+                match self.index % 2 {
                     0 => vec![self.write(round, operations).await],
                     _ => self.write_and_get(round, operations, key).await.into(),
                 }
             }
         };
         let now = time::now().0;
-        let call = |(question, answer): (Question, Option<Answer>)| {
-            let ended = if answer.is_some() { now } else { NEVER };
-            Call { client: self.number, began, ended, question, answer }
+        let to_call = |(request, response): (KvRequest, Option<KvResponse>)| {
+            let end = if response.is_some() { now } else { NEVER };
+            Call { client: self.index, start, end, request, response }
         };
-        made.into_iter().map(call).collect()
+        round_calls.into_iter().map(to_call).collect()
     }
 
-    fn operations(&mut self, kind: u32, key: String, counter: String, round: usize) -> Vec<BatchOperation> {
-        let value = format!("{}-{round}", self.number);
+    fn build_operations(&mut self, kind: u32, key: String, counter: String, round: usize) -> Vec<BatchOperation> {
+        let value = format!("{}-{round}", self.index);
         let put = |key: String| BatchOperation::Put {
             key,
             value: Some(value.clone()),
@@ -94,10 +94,10 @@ impl Caller {
         };
         let require =
             |key: String, present, mod_revision, value| BatchOperation::Require { key, present, mod_revision, value };
-        let by = self.rng.random_range(-5..=5);
-        let add = BatchOperation::Add { key: counter, by, floor: Some(-20) };
+        let delta = self.rng.random_range(-5..=5);
+        let add = BatchOperation::Add { key: counter, by: delta, floor: Some(-20) };
         let (last_key, last) = match &self.last_seen {
-            Some((key, seen)) => (String::from_utf8_lossy(key).into_owned(), Some(seen)),
+            Some((key, versioned)) => (String::from_utf8_lossy(key).into_owned(), Some(versioned)),
             None => (key.clone(), None),
         };
         match (kind, last) {
@@ -117,15 +117,16 @@ impl Caller {
         }
     }
 
-    async fn write(&mut self, round: usize, operations: Vec<BatchOperation>) -> (Question, Option<Answer>) {
+    async fn write(&mut self, round: usize, operations: Vec<BatchOperation>) -> (KvRequest, Option<KvResponse>) {
         let batch = Batch { operations };
-        let asked = batch.operations.iter().map(|operation| operation.clone().into_operation().unwrap()).collect();
-        let answer = match self.users.write(self.id(round), &batch).await {
-            Ok(written) => Some(done(written)),
-            Err(ClientError::Exchange { source: AttemptError::Refused(problem), .. }) => refused(*problem),
+        let kv_operations =
+            batch.operations.iter().map(|operation| operation.clone().into_operation().unwrap()).collect();
+        let response = match self.client.write(self.request_id(round), &batch).await {
+            Ok(written) => Some(applied_response(written)),
+            Err(ClientError::Exchange { source: AttemptError::Refused(problem), .. }) => rejected_response(*problem),
             Err(_) => None,
         };
-        (Question::Write(asked), answer)
+        (KvRequest::Write(kv_operations), response)
     }
 
     /// Sends a write and a read in one bulk request.
@@ -134,71 +135,81 @@ impl Caller {
         round: usize,
         operations: Vec<BatchOperation>,
         key: String,
-    ) -> [(Question, Option<Answer>); 2] {
-        let asked = operations.iter().map(|operation| operation.clone().into_operation().unwrap()).collect();
-        let write = BulkRequest::Write { id: self.id(round), operations };
+    ) -> [(KvRequest, Option<KvResponse>); 2] {
+        let kv_operations = operations.iter().map(|operation| operation.clone().into_operation().unwrap()).collect();
+        let write = BulkRequest::Write { id: self.request_id(round), operations };
         let read = BulkRequest::Read { key: key.clone(), stale: false };
-        let answers = self.users.bulk(vec![write, read]).await.unwrap_or_default();
+        let responses = self.client.bulk(vec![write, read]).await.unwrap_or_default();
         let key = Bytes::from(key);
-        let answer = |answer| match answer {
-            BulkAnswer::Written(written) => Some(done(written)),
-            BulkAnswer::Refused(problem) => refused(problem),
-            BulkAnswer::Read { commit, revision, item } => {
-                Some(Answer { commit, revision, told: Told::found(&key, item.map(|item| seen(&item))) })
-            }
+        let response = |response| match response {
+            BulkResult::Written(written) => Some(applied_response(written)),
+            BulkResult::Refused(problem) => rejected_response(problem),
+            BulkResult::Read { commit, revision, item } => Some(KvResponse {
+                commit,
+                revision,
+                payload: ResponsePayload::from_get(&key, item.map(|item| to_versioned_value(&item))),
+            }),
         };
-        let mut answers = answers.into_iter().map(answer);
-        let mut next = || answers.next().flatten();
-        [(Question::Write(asked), next()), (Question::Get(key.clone()), next())]
+        let mut responses = responses.into_iter().map(response);
+        let mut next = || responses.next().flatten();
+        [(KvRequest::Write(kv_operations), next()), (KvRequest::Get(key.clone()), next())]
     }
 
-    fn id(&self, round: usize) -> RequestId {
-        RequestId(((self.number as u128 + 1) << 64 | round as u128).to_be_bytes())
+    fn request_id(&self, round: usize) -> RequestId {
+        RequestId(((self.index as u128 + 1) << 64 | round as u128).to_be_bytes())
     }
 
-    async fn get(&mut self, key: String) -> (Question, Option<Answer>) {
-        let found = self.users.look_up(&key, Consistency::Linearizable).await.ok();
+    async fn get(&mut self, key: String) -> (KvRequest, Option<KvResponse>) {
+        let lookup = self.client.look_up(&key, Consistency::Linearizable).await.ok();
         let key = Bytes::from(key);
-        let answer = found.map(|found| {
-            let seen = found.value.map(|value| Seen {
+        let response = lookup.map(|lookup| {
+            let versioned = lookup.value.map(|value| VersionedValue {
                 value: value.bytes,
                 create_revision: value.create_revision,
                 mod_revision: value.mod_revision,
                 version: value.version,
             });
-            self.last_seen = seen.clone().map(|seen| (key.clone(), seen)).or(self.last_seen.take());
-            Answer { commit: found.commit, revision: found.revision, told: Told::found(&key, seen) }
+            self.last_seen = versioned.clone().map(|versioned| (key.clone(), versioned)).or(self.last_seen.take());
+            KvResponse {
+                commit: lookup.commit,
+                revision: lookup.revision,
+                payload: ResponsePayload::from_get(&key, versioned),
+            }
         });
-        (Question::Get(key), answer)
+        (KvRequest::Get(key), response)
     }
 
-    async fn list(&mut self) -> (Question, Option<Answer>) {
-        let listed = self.users.list_keys("", None, 1000, Consistency::Linearizable).await.ok();
-        let answer = listed.map(|listed| {
-            let items = listed.items.iter().map(|item| (Bytes::from(item.key.clone()), seen(item)));
-            let told = Told::Found(items.collect());
-            Answer { commit: listed.commit, revision: listed.revision, told }
+    async fn list(&mut self) -> (KvRequest, Option<KvResponse>) {
+        let listing = self.client.list_keys("", None, 1000, Consistency::Linearizable).await.ok();
+        let response = listing.map(|listing| {
+            let items = listing.items.iter().map(|item| (Bytes::from(item.key.clone()), to_versioned_value(item)));
+            let payload = ResponsePayload::Found(items.collect());
+            KvResponse { commit: listing.commit, revision: listing.revision, payload }
         });
-        (Question::List, answer)
+        (KvRequest::List, response)
     }
 }
 
-fn seen(item: &Item) -> Seen {
-    let Item { create_revision, mod_revision, version, .. } = *item;
-    Seen { value: item.bytes().unwrap().into(), create_revision, mod_revision, version }
+fn to_versioned_value(item: &KvItem) -> VersionedValue {
+    let KvItem { create_revision, mod_revision, version, .. } = *item;
+    VersionedValue { value: item.bytes().unwrap().into(), create_revision, mod_revision, version }
 }
 
-fn done(written: Written) -> Answer {
-    Answer { commit: written.commit, revision: written.revision, told: Told::Done(written.results) }
+fn applied_response(written: WriteResponse) -> KvResponse {
+    KvResponse {
+        commit: written.commit,
+        revision: written.revision,
+        payload: ResponsePayload::Applied(written.results),
+    }
 }
 
 /// Converts an error into a response if the ledger itself rejected the write.
-fn refused(problem: Problem) -> Option<Answer> {
+fn rejected_response(problem: Problem) -> Option<KvResponse> {
     match problem.code {
-        ProblemCode::Conflict => Some(Answer {
-            commit: problem.commit.expect("a refusal of the ledger has its place"),
-            revision: problem.revision.expect("a refusal of the ledger has its place"),
-            told: Told::Refused(problem.detail),
+        ProblemCode::Conflict => Some(KvResponse {
+            commit: problem.commit.expect("a ledger rejection includes its commit index"),
+            revision: problem.revision.expect("a ledger rejection includes its revision"),
+            payload: ResponsePayload::Rejected(problem.detail),
         }),
         ProblemCode::BadRequest | ProblemCode::TooLarge => panic!("{problem:?}"),
         _ => None,
@@ -207,51 +218,51 @@ fn refused(problem: Problem) -> Option<Answer> {
 
 /// Records and checks one history.
 pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
-    println!("SEED={seed}: {nodes} nodes, {operations} calls of {concurrency} callers");
+    println!("SEED={seed}: {nodes} nodes, {operations} calls from {concurrency} clients");
     let start = time::now();
-    let mut cluster = crate::nemesis::start(nodes);
+    let mut cluster = crate::nemesis::start_cluster(nodes);
     let mut nemesis = Nemesis::new(seed, &cluster).await;
-    let each = operations.div_ceil(concurrency);
-    let callers: Vec<_> = (0..concurrency)
-        .map(|number| {
-            let caller = Caller::new(&cluster, nodes, number, seed.wrapping_mul(1000) + number as u64);
-            tokio::spawn(caller.calls(each))
+    let calls_per_client = operations.div_ceil(concurrency);
+    let tasks: Vec<_> = (0..concurrency)
+        .map(|index| {
+            let client = HistoryClient::new(&cluster, nodes, index, seed.wrapping_mul(1000) + index as u64);
+            tokio::spawn(client.run(calls_per_client))
         })
         .collect();
     // Ensure that even the shortest history includes a leader kill.
-    nemesis.rest().await;
-    let leader = cluster.settled().await.node.0;
+    nemesis.wait_between_faults().await;
+    let leader = cluster.wait_until_stable().await.node.0;
     nemesis.kill(&mut cluster, &[leader]).await;
-    while !callers.iter().all(|caller| caller.is_finished()) {
-        nemesis.rest().await;
-        nemesis.strike(&mut cluster).await;
+    while !tasks.iter().all(|task| task.is_finished()) {
+        nemesis.wait_between_faults().await;
+        nemesis.inject_next_fault(&mut cluster).await;
     }
     let mut calls: Vec<Call> = Vec::new();
-    for caller in callers {
-        calls.extend(caller.await.unwrap());
+    for task in tasks {
+        calls.extend(task.await.unwrap());
     }
-    cluster.settled().await;
-    let mut last = Caller::new(&cluster, nodes, concurrency, seed);
+    cluster.wait_until_stable().await;
+    let mut final_client = HistoryClient::new(&cluster, nodes, concurrency, seed);
     calls.push(
-        crate::wait_for("a last list", async || {
-            let began = time::now().0;
-            let (question, answer) = last.list().await;
-            answer.as_ref()?;
-            Some(Call { client: concurrency, began, ended: time::now().0, question, answer })
+        crate::wait_for("the final list call succeeds", async || {
+            let start = time::now().0;
+            let (request, response) = final_client.list().await;
+            response.as_ref()?;
+            Some(Call { client: concurrency, start, end: time::now().0, request, response })
         })
         .await,
     );
-    cluster.replicas_are_equal(&(1..=nodes).collect::<Vec<_>>()).await;
-    let took = time::now().since(start);
-    let check = time::now();
-    let summary = by_index::check(&calls).unwrap_or_else(|why| {
+    cluster.assert_replicas_converge(&(1..=nodes).collect::<Vec<_>>()).await;
+    let elapsed = time::now().since(start);
+    let check_start = time::now();
+    let summary = by_index::check(&calls).unwrap_or_else(|error| {
         // Timing is not reproducible, so save the history.
-        let kept = crate::paths::artifact(&format!("history-{seed}.txt"));
-        std::fs::write(&kept, format!("{calls:#?}")).unwrap();
-        panic!("SEED={seed}: {why}; the history is in {}", kept.display())
+        let path = crate::paths::artifact(&format!("history-{seed}.txt"));
+        std::fs::write(&path, format!("{calls:#?}")).unwrap();
+        panic!("SEED={seed}: {error}; history saved to {}", path.display())
     });
-    let checked = time::now().since(check);
-    println!("{took:.1?}, checked in {checked:.1?}: {summary:?}, {:?}", nemesis.done);
-    let answered = summary.changes + summary.refusals + summary.reads;
-    assert!(answered * 10 > operations * 7, "hardly anything was answered: {summary:?}");
+    let check_time = time::now().since(check_start);
+    println!("{elapsed:.1?}, checked in {check_time:.1?}: {summary:?}, {:?}", nemesis.fault_counts);
+    let completed = summary.changes + summary.rejections + summary.reads;
+    assert!(completed * 10 > operations * 7, "too few calls completed: {summary:?}");
 }

@@ -7,158 +7,163 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::SealForm;
+use image_cloud_base::protocol::job::SealFormat;
 use image_cloud_base::protocol::kv::{Batch, BatchOperation};
-use image_cloud_base::protocol::membership::{MemberRole, Members};
+use image_cloud_base::protocol::membership::{MemberList, MemberRole};
 use image_cloud_base::time;
-use image_cloud_client::{ClientSettings, Cluster, Consistency, Job, Work};
+use image_cloud_client::{ClientSettings, Cluster, Consistency, Job, JobSpec};
 use tokio::task::JoinHandle;
 
-use crate::{TestCluster, picture, wait_for};
+use crate::{TestCluster, test_png, wait_for};
 
-pub const WRITERS: u64 = 3;
+pub const WRITER_COUNT: u64 = 3;
 
 /// Latency bound for a call, generous enough for a busy machine. A membership change that stalls writers for longer
 /// counts as a failure.
-pub const LONGEST_CALL: Duration = Duration::from_secs(10);
+pub const MAX_CALL_LATENCY: Duration = Duration::from_secs(10);
 
 /// Background load for membership tests: several writers and one sealing client. No call may fail.
-pub struct Load {
+pub struct BackgroundLoad {
     stop: Arc<AtomicBool>,
-    tasks: Vec<JoinHandle<Result<Done, String>>>,
-    users: Cluster,
+    tasks: Vec<JoinHandle<Result<WorkerReport, String>>>,
+    client: Cluster,
 }
 
 /// One worker's completed operations and maximum latency.
-pub struct Done {
+pub struct WorkerReport {
     keys: Vec<String>,
-    longest: Duration,
+    max_latency: Duration,
 }
 
-impl Load {
+impl BackgroundLoad {
     /// Starts clients for these nodes. They keep using the same addresses even if the configuration changes.
-    pub fn start(cluster: &TestCluster, nodes: &[u16], seed: u64) -> Load {
+    pub fn start(cluster: &TestCluster, nodes: &[u16], seed: u64) -> BackgroundLoad {
         println!("seed {seed}");
         let addresses: Vec<_> = nodes.iter().map(|node| cluster.url(*node).parse().unwrap()).collect();
-        let users = |seed| Cluster::new(ClientSettings::new(addresses.clone(), seed)).unwrap();
+        let new_client = |seed| Cluster::new(ClientSettings::new(addresses.clone(), seed)).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let mut tasks: Vec<_> =
-            (0..WRITERS).map(|writer| tokio::spawn(write(users(seed + writer), writer, stop.clone()))).collect();
-        tasks.push(tokio::spawn(seal(users(seed + WRITERS), stop.clone())));
-        Load { stop, tasks, users: users(seed + 100) }
+        let mut tasks: Vec<_> = (0..WRITER_COUNT)
+            .map(|writer| tokio::spawn(run_writer(new_client(seed + writer), writer, stop.clone())))
+            .collect();
+        tasks.push(tokio::spawn(run_sealer(new_client(seed + WRITER_COUNT), stop.clone())));
+        BackgroundLoad { stop, tasks, client: new_client(seed + 100) }
     }
 
     /// Stops the load, then asserts that every call succeeded and every acknowledged key is present.
-    pub async fn end(self) {
+    pub async fn finish(self) {
         self.stop.store(true, Ordering::Relaxed);
-        let (mut calls, mut longest) = (0, Duration::ZERO);
+        let (mut calls, mut max_latency) = (0, Duration::ZERO);
         for task in self.tasks {
-            let done = task.await.unwrap().unwrap();
-            assert!(!done.keys.is_empty(), "a caller had hardly anything done");
-            calls += done.keys.len();
-            longest = longest.max(done.longest);
-            for key in done.keys.iter().filter(|key| key.starts_with("w/")) {
-                let found = self.users.get_key(key, Consistency::Linearizable).await.unwrap();
-                assert_eq!(found.map(|value| value.bytes), Some(Bytes::from(key.clone())), "{key} was acknowledged");
+            let report = task.await.unwrap().unwrap();
+            assert!(!report.keys.is_empty(), "a worker completed no calls");
+            calls += report.keys.len();
+            max_latency = max_latency.max(report.max_latency);
+            for key in report.keys.iter().filter(|key| key.starts_with("w/")) {
+                let stored = self.client.get_key(key, Consistency::Linearizable).await.unwrap();
+                assert_eq!(
+                    stored.map(|value| value.bytes),
+                    Some(Bytes::from(key.clone())),
+                    "acknowledged key {key} must be present"
+                );
             }
         }
-        println!("{calls} calls, none failed, the longest took {} ms", longest.as_millis());
-        assert!(longest < LONGEST_CALL, "a call took {longest:?}");
+        println!("{calls} calls, 0 failed, max latency {} ms", max_latency.as_millis());
+        assert!(max_latency < MAX_CALL_LATENCY, "a call took {max_latency:?}");
     }
 }
 
-pub async fn write(users: Cluster, writer: u64, stop: Arc<AtomicBool>) -> Result<Done, String> {
-    let mut done = Done { keys: Vec::new(), longest: Duration::ZERO };
+pub async fn run_writer(client: Cluster, writer: u64, stop: Arc<AtomicBool>) -> Result<WorkerReport, String> {
+    let mut report = WorkerReport { keys: Vec::new(), max_latency: Duration::ZERO };
     while !stop.load(Ordering::Relaxed) {
-        let key = format!("w/{writer}/{}", done.keys.len());
+        let key = format!("w/{writer}/{}", report.keys.len());
         let (value, value_base64, expires_in_ms) = (Some(key.clone()), None, None);
         let put = BatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
-        let id = RequestId((u128::from(writer + 1) << 64 | done.keys.len() as u128).to_be_bytes());
-        let began = time::now();
-        let written = crate::write(&users, id, &Batch { operations: vec![put] }).await;
-        written.map_err(|error| format!("a write failed: {error}"))?;
-        done.longest = done.longest.max(time::now().since(began));
-        done.keys.push(key);
+        let id = RequestId((u128::from(writer + 1) << 64 | report.keys.len() as u128).to_be_bytes());
+        let start = time::now();
+        let result = crate::write_with_retries(&client, id, &Batch { operations: vec![put] }).await;
+        result.map_err(|error| format!("a write failed: {error}"))?;
+        report.max_latency = report.max_latency.max(time::now().since(start));
+        report.keys.push(key);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    Ok(done)
+    Ok(report)
 }
 
-pub async fn seal(users: Cluster, stop: Arc<AtomicBool>) -> Result<Done, String> {
-    let mut done = Done { keys: Vec::new(), longest: Duration::ZERO };
+pub async fn run_sealer(client: Cluster, stop: Arc<AtomicBool>) -> Result<WorkerReport, String> {
+    let mut report = WorkerReport { keys: Vec::new(), max_latency: Duration::ZERO };
     while !stop.load(Ordering::Relaxed) {
-        let number = done.keys.len();
+        let number = report.keys.len();
         let id = RequestId((1u128 << 100 | number as u128).to_be_bytes());
-        let (image, work) = (Bytes::from(picture(number as u8)), Work::Seal(SealForm::Compact));
-        let began = time::now();
-        let sealed = users.run(Job { id, image, name: "p.png".to_owned(), work }).await;
-        sealed.map_err(|error| format!("a seal failed: {error}"))?;
-        done.longest = done.longest.max(time::now().since(began));
-        done.keys.push(format!("s/{number}"));
+        let (image, work) = (Bytes::from(test_png(number as u8)), JobSpec::Seal(SealFormat::Compact));
+        let start = time::now();
+        let result = client.run(Job { id, image, name: "p.png".to_owned(), work }).await;
+        result.map_err(|error| format!("a seal failed: {error}"))?;
+        report.max_latency = report.max_latency.max(time::now().since(start));
+        report.keys.push(format!("s/{number}"));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(done)
+    Ok(report)
 }
 
 /// Returns the membership as reported by the leader.
-pub async fn members(cluster: &TestCluster) -> Members {
-    wait_for("the leader shows the members", async || {
-        let (code, stdout, _) = cluster.client("members -o json").await;
-        let members: Members = serde_json::from_str(&stdout).ok().filter(|_| code == 0)?;
+pub async fn fetch_members(cluster: &TestCluster) -> MemberList {
+    wait_for("the leader reports the membership", async || {
+        let (code, stdout, _) = cluster.run_client("members -o json").await;
+        let members: MemberList = serde_json::from_str(&stdout).ok().filter(|_| code == 0)?;
         members.leads.then_some(members)
     })
     .await
 }
 
 pub async fn voters(cluster: &TestCluster) -> Vec<(u16, String)> {
-    let of = |members: Members| {
+    let to_voters = |members: MemberList| {
         let voters = members.members.into_iter().filter(|member| member.role == MemberRole::Voter);
         voters.map(|member| (member.node.0, member.address)).collect()
     };
-    of(members(cluster).await)
+    to_voters(fetch_members(cluster).await)
 }
 
 /// Waits until a new process responds to status requests and is ready to be admitted.
-pub async fn waits(cluster: &TestCluster, id: u16) {
-    wait_for("the new node answers", async || cluster.status(id).await).await;
+pub async fn wait_until_responsive(cluster: &TestCluster, id: u16) {
+    wait_for("the new node responds", async || cluster.status(id).await).await;
 }
 
 /// Runs a membership command and returns its stderr. Retries if the change is rejected without effect because a voter
 /// or a leadership transfer is briefly delayed.
-pub async fn make(cluster: &TestCluster, arguments: &str) -> String {
+pub async fn change_membership(cluster: &TestCluster, arguments: &str) -> String {
     wait_for(arguments, async || {
-        let (code, _, stderr) = cluster.client(arguments).await;
-        let is_put_off = ["would lose the quorum", "nothing was done"].iter().any(|words| stderr.contains(words));
-        assert!(code == 0 || is_put_off, "client {arguments}: {stderr}");
+        let (code, _, stderr) = cluster.run_client(arguments).await;
+        let is_transient = ["would lose the quorum", "nothing was done"].iter().any(|phrase| stderr.contains(phrase));
+        assert!(code == 0 || is_transient, "client {arguments}: {stderr}");
         (code == 0).then_some(stderr)
     })
     .await
 }
 
 /// Asserts that a removed node exits with the dedicated exit code and logs the reason exactly once.
-pub async fn has_stopped_as_removed(cluster: &mut TestCluster, id: u16) {
-    assert_eq!(cluster.ended(id).await.code(), Some(5), "{}", cluster.log(id));
-    let lines = cluster.log(id);
-    let line = format!("cloud-node: node {} was removed from the cluster", cluster.node(id));
-    assert_eq!(lines.matches(&line).count(), 1, "{lines}");
+pub async fn assert_exited_as_removed(cluster: &mut TestCluster, id: u16) {
+    assert_eq!(cluster.wait_for_exit(id).await.code(), Some(5), "{}", cluster.log(id));
+    let log = cluster.log(id);
+    let line = format!("cloud-node: node {} was removed from the cluster", cluster.node_id(id));
+    assert_eq!(log.matches(&line).count(), 1, "{log}");
 }
 
 /// Returns the harness ID of a follower. Requires at least three nodes.
 pub async fn follower(cluster: &TestCluster) -> u16 {
-    let leader = cluster.settled().await.node.0;
-    cluster.running().into_iter().find(|id| cluster.node(*id) != leader).unwrap()
+    let leader = cluster.wait_until_stable().await.node.0;
+    cluster.running().into_iter().find(|id| cluster.node_id(*id) != leader).unwrap()
 }
 
-pub async fn has_stopped_as_removed_again(cluster: &mut TestCluster, id: u16) {
-    assert_eq!(cluster.ended(id).await.code(), Some(5), "{}", cluster.log(id));
+pub async fn assert_removed_exit_code(cluster: &mut TestCluster, id: u16) {
+    assert_eq!(cluster.wait_for_exit(id).await.code(), Some(5), "{}", cluster.log(id));
 }
 
 /// Returns the output of `client status`.
-pub async fn shown(cluster: &TestCluster) -> String {
-    cluster.client("status").await.1
+pub async fn status_output(cluster: &TestCluster) -> String {
+    cluster.run_client("status").await.1
 }
 
-pub fn copy(from: &Path, to: &Path) {
-    let copied = std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap();
-    assert!(copied.success());
+pub fn copy_dir(from: &Path, to: &Path) {
+    let status = std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap();
+    assert!(status.success());
 }

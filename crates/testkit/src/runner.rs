@@ -7,12 +7,12 @@ use crate::TestCluster;
 
 /// Runs `cloud-node` for this cluster and returns its exit code and combined output.
 pub fn cloud_node(cluster: &TestCluster, arguments: &str) -> (i32, String) {
-    told(arguments, command(cluster, arguments).output().unwrap())
+    log_output(arguments, command(cluster, arguments).output().unwrap())
 }
 
 /// Async version of [`cloud_node`], so the test can do other work concurrently.
-pub async fn meanwhile(cluster: &TestCluster, arguments: &str) -> (i32, String) {
-    told(arguments, tokio::process::Command::from(command(cluster, arguments)).output().await.unwrap())
+pub async fn cloud_node_async(cluster: &TestCluster, arguments: &str) -> (i32, String) {
+    log_output(arguments, tokio::process::Command::from(command(cluster, arguments)).output().await.unwrap())
 }
 
 pub fn command(cluster: &TestCluster, arguments: &str) -> Command {
@@ -21,7 +21,7 @@ pub fn command(cluster: &TestCluster, arguments: &str) -> Command {
     command
 }
 
-pub fn told(arguments: &str, Output { status, stdout, stderr }: Output) -> (i32, String) {
+pub fn log_output(arguments: &str, Output { status, stdout, stderr }: Output) -> (i32, String) {
     let text = String::from_utf8([stdout, stderr].concat()).unwrap();
     println!("cloud-node {arguments}: {status}\n{text}");
     (status.code().unwrap(), text)
@@ -35,14 +35,14 @@ pub fn pid(cluster: &TestCluster, node: u16) -> Option<i32> {
 }
 
 /// Runs `cloud-node down` on drop, including when the test fails.
-pub struct Down<'a>(pub &'a TestCluster);
+pub struct ShutdownGuard<'a>(pub &'a TestCluster);
 
-impl Drop for Down<'_> {
+impl Drop for ShutdownGuard<'_> {
     fn drop(&mut self) {
         cloud_node(self.0, "down");
     }
 }
 
-pub fn listens(cluster: &TestCluster, node: u16) -> bool {
+pub fn is_listening(cluster: &TestCluster, node: u16) -> bool {
     TcpStream::connect(cluster.http_address(node)).is_ok()
 }

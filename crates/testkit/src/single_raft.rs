@@ -6,24 +6,24 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::election::Campaign;
-use image_cloud_base::protocol::frame::Lane;
-use image_cloud_base::protocol::ledger::Write;
-use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::frame::RaftLane;
+use image_cloud_base::protocol::ledger::WriteCommand;
+use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::time::now;
 use image_cloud_node::raft::error::CampaignError;
-use image_cloud_node::raft::{ProposeError, RaftNode, RaftSettings, RaftTransport, TransportError};
+use image_cloud_node::raft::{ProposeError, RaftConfig, RaftNode, RaftTransport, TransportError};
 
-use crate::wait::{DEADLINE, wait_for};
+use crate::wait::{WAIT_TIMEOUT, wait_for};
 
 /// A transport whose calls always time out, since a single-member cluster has no peers.
-pub struct Nobody;
+pub struct NullTransport;
 
-impl RaftTransport for Nobody {
+impl RaftTransport for NullTransport {
     fn call(
         &self,
         _: MemberId,
-        _: Lane,
+        _: RaftLane,
         _: Vec<u8>,
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
@@ -32,28 +32,28 @@ impl RaftTransport for Nobody {
 }
 
 /// Returns placeholder addresses that are never dialed.
-pub fn nowhere() -> Place {
+pub fn unused_addresses() -> MemberAddresses {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
-    Place::new(address, address)
+    MemberAddresses::new(address, address)
 }
 
 /// Starts the node and waits until it is the leader.
-pub async fn lead(settings: RaftSettings) -> RaftNode {
+pub async fn start_leader(settings: RaftConfig) -> RaftNode {
     let member = settings.member;
-    let deadline = now() + DEADLINE;
-    let raft = RaftNode::open(settings, Arc::new(Nobody)).await.expect("it opens");
+    let deadline = now() + WAIT_TIMEOUT;
+    let raft = RaftNode::open(settings, Arc::new(NullTransport)).await.expect("cannot open the Raft node");
     let mut views = raft.views();
     while views.borrow_and_update().leader.is_none() {
-        assert!(now() < deadline, "it leads nobody: {:?}", raft.views().borrow());
-        let asked = if raft.views().borrow().voters.is_empty() {
-            raft.group().initialise([(member, nowhere())].into()).await
+        assert!(now() < deadline, "the node did not become the leader: {:?}", raft.views().borrow());
+        let result = if raft.views().borrow().voters.is_empty() {
+            raft.group().initialize([(member, unused_addresses())].into()).await
         } else {
-            raft.group().campaign(Campaign::PreVote, None).await
+            raft.group().campaign(CampaignKind::PreVote, None).await
         };
-        match asked {
+        match result {
             // The view may lag behind an earlier iteration of this loop, and a busy disk can delay both calls.
             Ok(()) | Err(CampaignError::AlreadyInitialised { .. } | CampaignError::Hung(_)) => {}
-            Err(error) => panic!("it does not campaign: {error}"),
+            Err(error) => panic!("campaign failed: {error}"),
         }
         // A rejected campaign does not change the view, so this wait needs a timeout.
         let _ = tokio::time::timeout(Duration::from_millis(50), views.changed()).await;
@@ -63,10 +63,10 @@ pub async fn lead(settings: RaftSettings) -> RaftNode {
 
 /// Retries a write until it commits. Writes queued behind a stalled disk are rejected, and retries are deduplicated by
 /// request ID.
-pub async fn write(raft: &RaftNode, write: Write) {
-    wait_for("the write is done", async || match raft.write(write.clone()).await {
+pub async fn write(raft: &RaftNode, write: WriteCommand) {
+    wait_for("the write commits", async || match raft.write(write.clone()).await {
         Err(ProposeError::NoQuorum | ProposeError::Unknown(_)) => None,
-        answer => Some(answer.expect("it is taken")),
+        result => Some(result.expect("the write was rejected")),
     })
     .await;
 }

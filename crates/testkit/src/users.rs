@@ -6,14 +6,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
-use image_cloud_base::identity::{self, Authorization, Released, SealedFor, SignedRequest, UserSecret};
+use image_cloud_base::identity::{self, Authorization, SealContext, SignedRequest, UserSecret, ViewKey};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::protocol::rights::ImageAction;
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, Look, LookRequest, Registration, RightsAnswer, RightsRequest, UserChanged, route,
+    ClusterIdentity, Registration, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, UserChangeResponse,
+    route,
 };
-use image_cloud_base::protocol::user::{BodyHash, Date};
+use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_base::time;
 use image_cloud_image::{self as image, DataKey, Limits};
 use serde::Serialize;
@@ -22,15 +23,15 @@ use serde::de::DeserializeOwned;
 use crate::{TestCluster, wait_for};
 
 /// Returns a request ID that is unique within this process.
-pub fn fresh_id() -> RequestId {
+pub fn unique_request_id() -> RequestId {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let start = u128::from(std::process::id()) << 64;
-    RequestId((start + u128::from(number)).to_be_bytes())
+    let prefix = u128::from(std::process::id()) << 64;
+    RequestId((prefix + u128::from(number)).to_be_bytes())
 }
 
 #[derive(Clone)]
-pub struct Person {
+pub struct TestUser {
     pub name: String,
     pub secret: UserSecret,
     /// The user ID, which is stable across key rotation.
@@ -40,7 +41,7 @@ pub struct Person {
 }
 
 /// A signed request whose parts can be modified before it is sent.
-pub struct Asked {
+pub struct RawRequest {
     pub method: &'static str,
     pub path: String,
     pub body: Vec<u8>,
@@ -49,107 +50,114 @@ pub struct Asked {
     pub headers: Vec<(&'static str, String)>,
 }
 
-impl Person {
+impl TestUser {
     /// Registers a user whose keys are derived from `number`.
-    pub async fn register(cluster: &TestCluster, name: &str, number: u8) -> Person {
+    pub async fn register(cluster: &TestCluster, name: &str, number: u8) -> TestUser {
         let identity = cluster_identity(cluster).await;
         let secret = UserSecret::from_bytes(&[number; 64]);
         let user = secret.public().user();
         // Disable redirects, because the HTTP client would follow them without the signature.
-        let none = reqwest::redirect::Policy::none();
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(5)).redirect(none).build().unwrap();
-        let person = Person { name: name.to_owned(), secret, user, cluster: identity.cluster_id, http };
-        let keys = person.secret.public();
+        let no_redirects = reqwest::redirect::Policy::none();
+        let http = reqwest::Client::builder().timeout(Duration::from_secs(5)).redirect(no_redirects).build().unwrap();
+        let test_user = TestUser { name: name.to_owned(), secret, user, cluster: identity.cluster_id, http };
+        let keys = test_user.secret.public();
         let body = Registration { name: name.to_owned(), keys, invitation: None };
-        let _: UserChanged = person.done(cluster, "POST", route::USERS, &body, fresh_id()).await;
-        person
+        let _: UserChangeResponse = test_user.post_ok(cluster, "POST", route::USERS, &body, unique_request_id()).await;
+        test_user
     }
 
     /// Builds a request signed with the current time.
-    pub fn ask(&self, method: &'static str, path: &str, body: Vec<u8>, id: RequestId) -> Asked {
-        self.ask_at(method, path, body, id, time::unix_millis())
+    pub fn sign_request(&self, method: &'static str, path: &str, body: Vec<u8>, id: RequestId) -> RawRequest {
+        self.sign_request_at(method, path, body, id, time::unix_millis())
     }
 
     /// Builds a request signed with the given timestamp, in Unix milliseconds.
-    pub fn ask_at(&self, method: &'static str, path: &str, body: Vec<u8>, id: RequestId, at: u64) -> Asked {
+    pub fn sign_request_at(
+        &self,
+        method: &'static str,
+        path: &str,
+        body: Vec<u8>,
+        id: RequestId,
+        timestamp: u64,
+    ) -> RawRequest {
         let request = SignedRequest {
             cluster: self.cluster,
             user: self.user,
             key: self.secret.public().id(),
             method,
             path,
-            body: BodyHash::of(&body),
-            at: Date(at),
+            body: BodyHash::from_body(&body),
+            at: UnixMillis(timestamp),
             id,
         };
         let authorization = request.sign(&self.secret);
-        Asked { method, path: path.to_owned(), body, id, authorization, headers: Vec::new() }
+        RawRequest { method, path: path.to_owned(), body, id, authorization, headers: Vec::new() }
     }
 
-    pub fn ask_json(&self, path: &str, body: &impl Serialize, id: RequestId) -> Asked {
-        self.ask("POST", path, serde_json::to_vec(body).unwrap(), id)
+    pub fn sign_json_request(&self, path: &str, body: &impl Serialize, id: RequestId) -> RawRequest {
+        self.sign_request("POST", path, serde_json::to_vec(body).unwrap(), id)
     }
 
     /// Sends a request to one node and parses the JSON response. Does not follow redirects.
-    pub async fn send<T: DeserializeOwned>(&self, base: &str, asked: &Asked) -> Result<T, Problem> {
-        let bytes = self.send_for_bytes(base, asked).await?;
+    pub async fn send<T: DeserializeOwned>(&self, base_url: &str, raw: &RawRequest) -> Result<T, Problem> {
+        let bytes = self.send_for_bytes(base_url, raw).await?;
         Ok(serde_json::from_slice(&bytes).unwrap())
     }
 
-    pub async fn send_for_bytes(&self, base: &str, asked: &Asked) -> Result<Vec<u8>, Problem> {
+    pub async fn send_for_bytes(&self, base_url: &str, raw: &RawRequest) -> Result<Vec<u8>, Problem> {
         let mut request = self
             .http
-            .request(asked.method.parse().unwrap(), format!("{base}{}", asked.path))
-            .header("authorization", asked.authorization.to_string())
-            .header("idempotency-key", asked.id.to_string())
-            .body(asked.body.clone());
-        for (name, value) in &asked.headers {
+            .request(raw.method.parse().unwrap(), format!("{base_url}{}", raw.path))
+            .header("authorization", raw.authorization.to_string())
+            .header("idempotency-key", raw.id.to_string())
+            .body(raw.body.clone());
+        for (name, value) in &raw.headers {
             request = request.header(*name, value);
         }
         let unavailable = |error: &dyn std::fmt::Display| Problem::new(ProblemCode::Dropped, error.to_string());
         let response = request.send().await.map_err(|error| unavailable(&error))?;
-        let is_done = response.status().is_success();
+        let is_success = response.status().is_success();
         let bytes = response.bytes().await.map_err(|error| unavailable(&error))?;
-        if is_done { Ok(bytes.to_vec()) } else { Err(serde_json::from_slice(&bytes).unwrap()) }
+        if is_success { Ok(bytes.to_vec()) } else { Err(serde_json::from_slice(&bytes).unwrap()) }
     }
 
     /// Retries a request, re-signing it each time, until it succeeds or fails with a non-retryable error.
-    pub async fn until_decided<T: DeserializeOwned>(
+    pub async fn post_with_retries<T: DeserializeOwned>(
         &self,
         cluster: &TestCluster,
         path: &str,
         body: &impl Serialize,
         id: RequestId,
     ) -> Result<T, Problem> {
-        self.until_decided_at(&cluster.urls(), path, body, id).await
+        self.post_with_retries_to(&cluster.urls(), path, body, id).await
     }
 
-    /// Like [`Person::until_decided`], but only contacts the given nodes.
-    pub async fn until_decided_at<T: DeserializeOwned>(
+    /// Like [`TestUser::post_with_retries`], but only contacts the given nodes.
+    pub async fn post_with_retries_to<T: DeserializeOwned>(
         &self,
         urls: &[String],
         path: &str,
         body: &impl Serialize,
         id: RequestId,
     ) -> Result<T, Problem> {
-        let mut bases = urls.to_vec();
-        wait_for("it is decided", async || {
-            bases.truncate(urls.len());
-            let base = bases[0].clone();
-            bases.rotate_left(1);
-            match self.send(&base, &self.ask_json(path, body, id)).await {
+        let mut base_urls = urls.to_vec();
+        wait_for("the request gets a final response", async || {
+            base_urls.truncate(urls.len());
+            let base_url = base_urls[0].clone();
+            base_urls.rotate_left(1);
+            match self.send(&base_url, &self.sign_json_request(path, body, id)).await {
                 Err(Problem { leader: Some(leader), .. }) => {
-                    bases.insert(0, leader);
+                    base_urls.insert(0, leader);
                     None
                 }
-                Err(problem) if problem.code.is_worth_a_retry() => None,
-                decided => Some(decided),
+                Err(problem) if problem.code.is_retryable() => None,
+                result => Some(result),
             }
         })
         .await
     }
 
-    async fn done<T: DeserializeOwned>(
+    async fn post_ok<T: DeserializeOwned>(
         &self,
         cluster: &TestCluster,
         _method: &'static str,
@@ -157,51 +165,51 @@ impl Person {
         body: &impl Serialize,
         id: RequestId,
     ) -> T {
-        self.until_decided(cluster, path, body, id).await.unwrap()
+        self.post_with_retries(cluster, path, body, id).await.unwrap()
     }
 
     /// Seals an image on one node. `query` sets the rights.
-    pub async fn seal(&self, base: &str, original: &[u8], query: &str) -> Result<Vec<u8>, Problem> {
+    pub async fn seal(&self, base_url: &str, original: &[u8], query: &str) -> Result<Vec<u8>, Problem> {
         let path = format!("/api/v1/images/seal?name=photo.png{query}");
-        wait_for("the node seals", async || {
-            let asked = self.ask("POST", &path, original.to_vec(), fresh_id());
-            match self.send_for_bytes(base, &asked).await {
-                Err(problem) if problem.code.is_worth_a_retry() => None,
-                decided => Some(decided),
+        wait_for("the seal request gets a final response", async || {
+            let raw = self.sign_request("POST", &path, original.to_vec(), unique_request_id());
+            match self.send_for_bytes(base_url, &raw).await {
+                Err(problem) if problem.code.is_retryable() => None,
+                result => Some(result),
             }
         })
         .await
     }
 
     /// Submits an action on an image, such as a view.
-    pub async fn act(
+    pub async fn send_action(
         &self,
         cluster: &TestCluster,
         header: &[u8],
         action: ImageAction,
         id: RequestId,
-    ) -> Result<RightsAnswer, Problem> {
-        self.until_decided(cluster, route::RIGHTS, &rights_request(header, action), id).await
+    ) -> Result<RightsResponse, Problem> {
+        self.post_with_retries(cluster, route::RIGHTS, &rights_request(header, action), id).await
     }
 
-    pub async fn look(&self, cluster: &TestCluster, header: &[u8]) -> Result<Look, Problem> {
-        let body = LookRequest { header: BASE64_STANDARD.encode(header), after: 0 };
-        self.until_decided(cluster, route::LOOK, &body, fresh_id()).await
+    pub async fn query_rights(&self, cluster: &TestCluster, header: &[u8]) -> Result<RightsInfo, Problem> {
+        let body = RightsInfoRequest { header: BASE64_STANDARD.encode(header), after: 0 };
+        self.post_with_retries(cluster, route::RIGHTS_INFO, &body, unique_request_id()).await
     }
 
     /// Extracts the image key from a response, if it was released to this user.
-    pub fn key_in(&self, answer: &RightsAnswer, id: RequestId) -> Option<Released> {
-        let sealed = BASE64_STANDARD.decode(answer.key.as_ref()?).unwrap();
-        let purpose = SealedFor::Release { cluster: self.cluster, image: answer.image, user: self.user, id };
+    pub fn extract_key(&self, response: &RightsResponse, id: RequestId) -> Option<ViewKey> {
+        let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).unwrap();
+        let purpose = SealContext::Release { cluster: self.cluster, image: response.image, user: self.user, id };
         codec::decode(&identity::open(&sealed, &self.secret, &purpose)?).ok()
     }
 
     /// Spends a view and unseals the image.
     pub async fn view(&self, cluster: &TestCluster, sealed: &[u8]) -> Result<Vec<u8>, Problem> {
-        let id = fresh_id();
-        let answer = self.act(cluster, &header_of(sealed), ImageAction::View, id).await?;
-        let released = self.key_in(&answer, id).expect("the key is for this user");
-        Ok(image::unseal_with(sealed, &DataKey(released.data_key), &Limits::default()).unwrap())
+        let id = unique_request_id();
+        let response = self.send_action(cluster, &read_header(sealed), ImageAction::View, id).await?;
+        let view_key = self.extract_key(&response, id).expect("the key is released to this user");
+        Ok(image::unseal_with_data_key(sealed, &DataKey(view_key.data_key), &Limits::default()).unwrap())
     }
 }
 
@@ -210,7 +218,7 @@ pub fn rights_request(header: &[u8], action: ImageAction) -> RightsRequest {
 }
 
 pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentity {
-    wait_for("the cluster has a name", async || {
+    wait_for("the cluster has an ID", async || {
         let url = format!("{}{}", cluster.url(cluster.running()[0]), route::IDENTITY);
         let response = reqwest::get(url).await.ok()?;
         serde_json::from_slice(&response.bytes().await.ok()?).ok()
@@ -219,8 +227,8 @@ pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentity {
 }
 
 /// Returns the header of a sealed image.
-pub fn header_of(sealed: &[u8]) -> Vec<u8> {
-    image::header_of(sealed, &Limits::default()).unwrap().as_bytes().to_vec()
+pub fn read_header(sealed: &[u8]) -> Vec<u8> {
+    image::read_header(sealed, &Limits::default()).unwrap().as_bytes().to_vec()
 }
 
 pub fn image_id(header: &[u8]) -> ImageId {

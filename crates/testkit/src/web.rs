@@ -44,7 +44,7 @@ pub async fn raw_status(host: &str, method: &str, path: &str, headers: &str) -> 
 
 /// Returns variants of `path` with percent-encoding, doubled slashes and dot segments. `path` must start with a slash
 /// followed by an alphabetic character.
-pub fn spellings(path: &str) -> Vec<String> {
+pub fn path_variants(path: &str) -> Vec<String> {
     let encode = |text: &str| text.bytes().map(|byte| format!("%{byte:02x}")).collect::<String>();
     let (directory, last) = path.rsplit_once('/').unwrap();
     vec![
@@ -72,9 +72,9 @@ pub async fn assert_routes_require_code(address: &str, source: &str) {
     for (route, rest) in routes {
         let method = if rest.split(".to(").next().unwrap().contains("post") { "POST" } else { "GET" };
         let path = format!("/api{route}");
-        let with_code = raw_status(host, method, &path, &format!("x-code: {code}\r\n")).await;
-        assert!(![403, 404, 405].contains(&with_code), "{method} {path} with the code: {with_code}");
-        for path in spellings(&path) {
+        let status = raw_status(host, method, &path, &format!("x-code: {code}\r\n")).await;
+        assert!(![403, 404, 405].contains(&status), "{method} {path} with the code: {status}");
+        for path in path_variants(&path) {
             for headers in ["", "x-code: 00000000000000000000000000000000\r\n"] {
                 assert_eq!(raw_status(host, method, &path, headers).await, 403, "{method} {path}");
             }

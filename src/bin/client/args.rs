@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use image_cloud_base::config::{with_build, with_home};
+use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
 use crate::commands::cluster::{backup, dashboard, events, hash, log, members, shutdown, status, upgrade};
 use crate::commands::faults::{fail, heal, partition, slow};
@@ -42,7 +42,7 @@ Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 unavailable, 5 denied, 6 d
 stderr. With -o json an error is JSON as well, in the last line of stderr, unless the arguments cannot be parsed. NO_COLOR and RUST_LOG are respected.";
 
 /// Subcommand groups for the help text, since clap does not support grouping subcommands.
-const GROUPS: [(&str, &str); 6] = [
+const COMMAND_GROUPS: [(&str, &str); 6] = [
     (
         "Pictures",
         "encrypt view rights grant quota revoke expire returns burn views images audit lease inspect decrypt label read-label capacity send",
@@ -223,8 +223,8 @@ impl Command {
             Command::Leader(arguments) => hash::leader(&arguments, target).await,
             Command::Watch(arguments) => kv::watch(&arguments, target).await,
             Command::Log(arguments) => log::run(&arguments, target).await,
-            Command::Events(arguments) => events::events(&arguments, target).await,
-            Command::ExplainElection(arguments) => events::explain(&arguments, target).await,
+            Command::Events(arguments) => events::show_events(&arguments, target).await,
+            Command::ExplainElection(arguments) => events::explain_election(&arguments, target).await,
             Command::Hash(arguments) => hash::hash(&arguments, target).await,
             Command::Backup(arguments) => backup::run(&arguments, target).await,
             Command::Upgrade(arguments) => upgrade::run(&arguments, target).await,
@@ -270,12 +270,12 @@ impl Command {
 }
 
 /// Builds the clap command, with a help template that groups the subcommands.
-pub fn command_line() -> clap::Command {
-    let command_line = with_build(with_home(Cli::command()));
+pub fn build_command() -> clap::Command {
+    let root = with_build_id(with_tilde_expansion(Cli::command()));
     let mut commands = String::new();
-    for (group, names) in GROUPS {
+    for (group, names) in COMMAND_GROUPS {
         commands += &format!("{group}:\n");
-        for command in names.split(' ').filter_map(|name| command_line.find_subcommand(name)) {
+        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             let alias =
                 command.get_visible_aliases().next().map_or(String::new(), |alias| format!(" [alias: {alias}]"));
@@ -285,47 +285,44 @@ pub fn command_line() -> clap::Command {
     }
     let template =
         "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\nCOMMANDSOptions:\n{options}{after-help}";
-    command_line.help_template(template.replace("COMMANDS", &commands))
+    root.help_template(template.replace("COMMANDS", &commands))
 }
 
 /// Parses the arguments, including the program name. `client 1 5` is parsed as `client send 1 5`.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    parse_with(command_line(), arguments)
+    parse_with(build_command(), arguments)
 }
 
 /// Like [`parse`], with a caller-provided clap command, e.g. one with different defaults.
-pub fn parse_with(
-    mut command_line: clap::Command,
-    arguments: impl IntoIterator<Item = OsString>,
-) -> Result<Cli, clap::Error> {
+pub fn parse_with(mut root: clap::Command, arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    if let Some(position) = number_in_place_of_a_command(&arguments) {
+    if let Some(position) = find_implicit_send(&arguments) {
         arguments.insert(position, "send".into());
     }
-    let matches = command_line.try_get_matches_from_mut(arguments)?;
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command_line))?;
-    let target = TargetArguments { keys: keys_of(&matches), ..cli.target };
-    Ok(Cli { format: format_of(&matches), target, ..cli })
+    let matches = root.try_get_matches_from_mut(arguments)?;
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
+    let target = TargetArguments { keys: find_keys_flag(&matches), ..cli.target };
+    Ok(Cli { format: find_output_format(&matches), target, ..cli })
 }
 
 /// Returns the value of `--keys`, if the subcommand has that flag.
-fn keys_of(matches: &ArgMatches) -> Option<PathBuf> {
+fn find_keys_flag(matches: &ArgMatches) -> Option<PathBuf> {
     let keys = matches.try_get_one::<PathBuf>("keys").ok().flatten();
-    keys.cloned().or_else(|| keys_of(matches.subcommand()?.1))
+    keys.cloned().or_else(|| find_keys_flag(matches.subcommand()?.1))
 }
 
 /// Returns the value of `-o` if the subcommand uses it for a format rather than a file.
-fn format_of(matches: &ArgMatches) -> Format {
+fn find_output_format(matches: &ArgMatches) -> Format {
     let format = matches.try_get_one::<Format>("output").ok().flatten();
     match (format, matches.subcommand()) {
         (Some(format), _) => *format,
-        (None, Some((_, of_subcommand))) => format_of(of_subcommand),
+        (None, Some((_, sub_matches))) => find_output_format(sub_matches),
         (None, None) => Format::default(),
     }
 }
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
-fn number_in_place_of_a_command(arguments: &[OsString]) -> Option<usize> {
+fn find_implicit_send(arguments: &[OsString]) -> Option<usize> {
     let command = Cli::command();
     let takes_value = |argument: &str| {
         argument.strip_prefix("--").is_some_and(|name| {
@@ -353,12 +350,12 @@ mod tests {
 
     use super::*;
 
-    fn command(line: &str) -> Result<Command, clap::Error> {
+    fn parse_line(line: &str) -> Result<Command, clap::Error> {
         parse(line.split_whitespace().map(OsString::from)).map(|cli| cli.command)
     }
 
     #[test]
-    fn a_number_in_place_of_a_command_sends() {
+    fn leading_number_implies_send() {
         for line in [
             "client 1 5",
             "client send 1 5",
@@ -367,7 +364,7 @@ mod tests {
             "client 1 5 --nodes 127.0.0.1:1",
             "client --config x.toml 1 5 --form compact",
         ] {
-            let Ok(Command::Send(arguments)) = command(line) else { panic!("{line}") };
+            let Ok(Command::Send(arguments)) = parse_line(line) else { panic!("{line}") };
             assert_eq!((arguments.client, arguments.requests), (1, 5), "{line}");
         }
     }
@@ -477,12 +474,12 @@ mod tests {
             "client heal",
             "client heal -o json",
         ] {
-            assert!(command(line).is_ok(), "{line}: {}", command(line).unwrap_err());
+            assert!(parse_line(line).is_ok(), "{line}: {}", parse_line(line).unwrap_err());
         }
     }
 
     #[test]
-    fn errors_have_the_format_of_the_result() {
+    fn errors_use_output_format() {
         for (line, expected) in [
             ("client get color", Format::Table),
             ("client get color -o json", Format::Json),
@@ -497,18 +494,20 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_taken_or_given_back() {
-        let Ok(Command::Lease(lease)) = command("client lease a.png --views 2 --for 1h") else { panic!("not taken") };
+    fn lease_and_lease_return_parse() {
+        let Ok(Command::Lease(lease)) = parse_line("client lease a.png --views 2 --for 1h") else {
+            panic!("not taken")
+        };
         assert_eq!((lease.views, lease.time), (Some(2), Some(Duration::from_secs(3600))));
         assert!(lease.command.is_none());
-        let Ok(Command::Lease(lease)) = command("client lease return a.png --views 1") else {
+        let Ok(Command::Lease(lease)) = parse_line("client lease return a.png --views 1") else {
             panic!("not given back")
         };
         assert!(lease.command.is_some());
     }
 
     #[test]
-    fn wrong_usage_exits_with_2() {
+    fn usage_errors_exit_with_code_2() {
         for line in [
             "client",
             "client 1",
@@ -582,29 +581,29 @@ mod tests {
             "client set color blue --request-id 7",
             "client status --frobnicate",
         ] {
-            assert_eq!(command(line).map(|command| format!("{command:?}")).unwrap_err().exit_code(), 2, "{line}");
+            assert_eq!(parse_line(line).map(|command| format!("{command:?}")).unwrap_err().exit_code(), 2, "{line}");
         }
     }
 
     #[test]
-    fn help_starts_with_examples_and_is_no_error() {
-        let error = command("client --help").unwrap_err();
+    fn help_starts_with_examples_and_exits_with_zero() {
+        let error = parse_line("client --help").unwrap_err();
         assert_eq!(error.exit_code(), 0);
         assert!(error.to_string().starts_with("Examples:\n  client 1 5"), "{error}");
-        assert!(command("client encrpyt").unwrap_err().to_string().contains("'encrypt'"));
+        assert!(parse_line("client encrpyt").unwrap_err().to_string().contains("'encrypt'"));
     }
 
     /// Clap does not wrap the subcommand list, so each line must fit in 80 columns.
     #[test]
-    fn the_help_lists_every_command_once_in_a_group() {
-        let help = command("client --help").unwrap_err().to_string();
-        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+    fn help_lists_each_command_in_one_group() {
+        let help = parse_line("client --help").unwrap_err().to_string();
+        let mut listed: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         listed.sort_unstable();
         let cli = Cli::command();
-        let mut all: Vec<&str> = cli.get_subcommands().map(clap::Command::get_name).collect();
-        all.sort_unstable();
-        assert_eq!(listed, all);
-        for name in all {
+        let mut subcommands: Vec<&str> = cli.get_subcommands().map(clap::Command::get_name).collect();
+        subcommands.sort_unstable();
+        assert_eq!(listed, subcommands);
+        for name in subcommands {
             let lines: Vec<&str> = help.lines().filter(|line| line.starts_with(&format!("  {name:<16}  "))).collect();
             assert!(lines.len() == 1 && lines[0].chars().count() <= 80, "{name}: {lines:?}");
         }
@@ -613,7 +612,7 @@ mod tests {
     /// Clap wraps paragraphs to the terminal width, so they must not contain line breaks. Examples are not wrapped and
     /// must fit in 80 columns.
     #[test]
-    fn help_paragraphs_have_no_line_breaks_of_their_own() {
+    fn help_paragraphs_are_not_hard_wrapped() {
         let mut commands = vec![Cli::command()];
         while let Some(command) = commands.pop() {
             commands.extend(command.get_subcommands().cloned());
@@ -628,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -14,11 +14,11 @@ use tokio::signal::unix::SignalKind;
 
 use args::{Cli, Command};
 use support::exit::{CommandError, Exit};
-use support::signals::{end_if_blocked, watch};
+use support::signals::{force_exit_after_signal, listen_for_signal};
 
 fn main() -> ExitCode {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("error")).init();
-    image_cloud_base::config::secrets::leave_no_core_dump();
+    image_cloud_base::config::secrets::disable_core_dumps();
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
@@ -30,13 +30,13 @@ fn main() -> ExitCode {
     };
     let format = cli.format;
     let result = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
-        Ok(runtime) => runtime.block_on(until_interrupted(cli)),
-        Err(error) => Err(CommandError::new(Exit::Failed, format!("cannot start: {error}"))),
+        Ok(runtime) => runtime.block_on(run_until_interrupted(cli)),
+        Err(error) => Err(CommandError::new(Exit::Failure, format!("cannot start: {error}"))),
     };
     match result {
-        Ok(()) => Exit::Done.into(),
+        Ok(()) => Exit::Success.into(),
         Err(error) => {
-            if let Some(line) = error.line(format) {
+            if let Some(line) = error.render(format) {
                 eprintln!("{line}");
             }
             error.exit.into()
@@ -44,17 +44,21 @@ fn main() -> ExitCode {
     }
 }
 
-async fn until_interrupted(cli: Cli) -> Result<(), CommandError> {
+async fn run_until_interrupted(cli: Cli) -> Result<(), CommandError> {
     if let Command::Shell(arguments) = &cli.command
-        && shell::is_typed()
+        && shell::is_interactive()
     {
         // In an interactive shell, Ctrl-C cancels the running command instead of exiting.
-        return shell::typed(arguments, &cli.target).await;
+        return shell::run_interactive(arguments, &cli.target).await;
     }
-    let (mut interrupt, mut terminate) = (watch(SignalKind::interrupt())?, watch(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) =
+        (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
     // `client serve` handles signals itself so that it can deregister from the cluster.
     let handles_signals = matches!(cli.command, Command::Serve(_));
-    tokio::spawn(end_if_blocked(watch(SignalKind::interrupt())?, watch(SignalKind::terminate())?));
+    tokio::spawn(force_exit_after_signal(
+        listen_for_signal(SignalKind::interrupt())?,
+        listen_for_signal(SignalKind::terminate())?,
+    ));
     let runs_until_interrupted = match &cli.command {
         Command::Status(status) => status.watch,
         Command::Events(events) => events.follow,
@@ -64,7 +68,7 @@ async fn until_interrupted(cli: Cli) -> Result<(), CommandError> {
     };
     let command = async {
         match cli.command {
-            Command::Shell(arguments) => shell::piped(&arguments, &cli.target).await,
+            Command::Shell(arguments) => shell::run_piped(&arguments, &cli.target).await,
             command => command.run(&cli.target).await,
         }
     };
@@ -72,8 +76,8 @@ async fn until_interrupted(cli: Cli) -> Result<(), CommandError> {
         result = command => result,
         _ = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
             true => Ok(()),
-            false => Err(CommandError::quiet(Exit::Interrupted)),
+            false => Err(CommandError::silent(Exit::Interrupted)),
         },
-        _ = terminate.recv(), if !handles_signals => Err(CommandError::quiet(Exit::Terminated)),
+        _ = terminate.recv(), if !handles_signals => Err(CommandError::silent(Exit::Terminated)),
     }
 }

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use crate::commands::shell::Arguments;
 
-pub use terminal::typed;
+pub use terminal::run_interactive;
 
 use crate::args;
 use crate::support::exit::{CommandError, Exit};
@@ -19,31 +19,31 @@ use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
 /// Returns whether stdin and stdout are both terminals.
-pub fn is_typed() -> bool {
+pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
 /// Runs commands from stdin, continuing after failures.
-pub async fn piped(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run_piped(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let shell = Shell::new(arguments, target);
-    let mut failed = None;
+    let mut last_failure = None;
     for number in 1_u64.. {
         let mut line = Vec::new();
         // Release the stdin lock before running the command, which may read the following lines.
         let read = io::stdin().lock().read_until(b'\n', &mut line);
-        let cannot_read = |error| CommandError::file("cannot read standard input", &error, "pipe commands into it");
-        if read.map_err(cannot_read)? == 0 {
+        let read_error = |error| CommandError::from_io("cannot read standard input", &error, "pipe commands into it");
+        if read.map_err(read_error)? == 0 {
             break;
         }
         // Some editors write a byte order mark before the first line.
         let line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line);
         match shell.run(line, &format!("line {number}: ")).await {
-            Outcome::Done => {}
-            Outcome::Failed(exit) => failed = Some(exit),
-            Outcome::End => break,
+            LineOutcome::Done => {}
+            LineOutcome::Failed(exit) => last_failure = Some(exit),
+            LineOutcome::Quit => break,
         }
     }
-    failed.map_or(Ok(()), |exit| Err(CommandError::quiet(exit)))
+    last_failure.map_or(Ok(()), |exit| Err(CommandError::silent(exit)))
 }
 
 /// Parses and runs shell input lines.
@@ -54,12 +54,12 @@ struct Shell {
 
 /// The result of running one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum LineOutcome {
     Done,
     /// The command failed and its error has been printed.
     Failed(Exit),
     /// The line was `exit` or `quit`.
-    End,
+    Quit,
 }
 
 impl Shell {
@@ -76,20 +76,20 @@ impl Shell {
             ("passphrase-file", path(&keys.passphrase_file)),
         ];
         // Clap requires `'static` defaults, so they are leaked once per shell.
-        let given = flags.into_iter().filter_map(|(name, value)| Some((name, &*value?.leak())));
-        Shell { command_line: with_defaults(args::command_line(), &given.collect::<Vec<_>>()) }
+        let defaults = flags.into_iter().filter_map(|(name, value)| Some((name, &*value?.leak())));
+        Shell { command_line: with_defaults(args::build_command(), &defaults.collect::<Vec<_>>()) }
     }
 
-    /// Runs the command on `line`, if any. Errors are prefixed with `place`, e.g. "line 3: ".
-    async fn run(&self, line: &[u8], place: &str) -> Outcome {
+    /// Runs the command on `line`, if any. Errors are prefixed with `prefix`, e.g. "line 3: ".
+    async fn run(&self, line: &[u8], prefix: &str) -> LineOutcome {
         let fail = |mut error: CommandError, format| {
-            error.text = error.text.map(|text| format!("{place}{text}"));
-            if let Some(line) = error.line(format) {
+            error.message = error.message.map(|text| format!("{prefix}{text}"));
+            if let Some(line) = error.render(format) {
                 eprintln!("{line}");
             }
-            Outcome::Failed(error.exit)
+            LineOutcome::Failed(error.exit)
         };
-        let Some(mut words) = words(line) else {
+        let Some(mut words) = split_words(line) else {
             return fail(CommandError::new(Exit::Usage, "a quote is not closed"), Format::Table);
         };
         // Accept an optional leading `client`, as in the documentation's examples.
@@ -97,8 +97,8 @@ impl Shell {
             words.insert(0, "client".into());
         }
         match words.get(1) {
-            None => return Outcome::Done,
-            Some(word) if word == "exit" || word == "quit" => return Outcome::End,
+            None => return LineOutcome::Done,
+            Some(word) if word == "exit" || word == "quit" => return LineOutcome::Quit,
             Some(_) => {}
         }
         let cli = match args::parse_with(self.command_line.clone(), words) {
@@ -106,21 +106,21 @@ impl Shell {
             Err(error) => {
                 let is_help = !error.use_stderr();
                 if !is_help {
-                    eprint!("{place}");
+                    eprint!("{prefix}");
                 }
                 // Ignore a broken pipe.
                 let _ = error.print();
-                return if is_help { Outcome::Done } else { Outcome::Failed(Exit::Usage) };
+                return if is_help { LineOutcome::Done } else { LineOutcome::Failed(Exit::Usage) };
             }
         };
         let format = cli.format;
         let result = Box::pin(cli.command.run(&cli.target)).await;
-        result.map_or_else(|error| fail(error, format), |()| Outcome::Done)
+        result.map_or_else(|error| fail(error, format), |()| LineOutcome::Done)
     }
 }
 
 /// Splits a line into words like `sh`. Returns `None` on an unterminated quote.
-fn words(line: &[u8]) -> Option<Vec<OsString>> {
+fn split_words(line: &[u8]) -> Option<Vec<OsString>> {
     // Accept Windows line endings.
     let line = line.strip_suffix(b"\r\n").unwrap_or(line);
     Some(shlex::bytes::split(line)?.into_iter().map(OsString::from_vec).collect())
@@ -144,7 +144,7 @@ mod tests {
     use crate::args::{Cli, Command};
 
     #[test]
-    fn lines_are_split_into_words_as_in_sh() {
+    fn lines_are_split_like_sh() {
         for (line, expected) in [
             ("set color blue\n", &["set", "color", "blue"][..]),
             ("encrypt 'my cat.jpg' --to=\"bob\"=3\r\n", &["encrypt", "my cat.jpg", "--to=bob=3"]),
@@ -153,25 +153,25 @@ mod tests {
             ("# it's a comment\n", &[]),
             (" \t\n", &[]),
         ] {
-            assert_eq!(words(line.as_bytes()).unwrap(), expected, "{line}");
+            assert_eq!(split_words(line.as_bytes()).unwrap(), expected, "{line}");
         }
-        assert_eq!(words(b"set color 'blue\n"), None);
-        assert_eq!(words(b"view caf\xe9.png").unwrap()[1], OsString::from_vec(b"caf\xe9.png".to_vec()));
+        assert_eq!(split_words(b"set color 'blue\n"), None);
+        assert_eq!(split_words(b"view caf\xe9.png").unwrap()[1], OsString::from_vec(b"caf\xe9.png".to_vec()));
     }
 
     #[test]
-    fn flags_of_the_shell_are_defaults_for_its_commands() {
+    fn shell_flags_become_command_defaults() {
         let line = "client shell --nodes 127.0.0.1:1,127.0.0.1:2 --ca my.pem --user alice --keys k";
         let cli = Cli::parse_from(line.split(' '));
         let Command::Shell(arguments) = &cli.command else { panic!("no shell") };
         let shell = Shell::new(arguments, &cli.target);
         let parse = |line: &str| args::parse_with(shell.command_line.clone(), line.split(' ').map(OsString::from));
-        let user_of = |line: &str| match parse(line).unwrap().command {
+        let parse_user = |line: &str| match parse(line).unwrap().command {
             Command::Whoami(arguments) => (arguments.user.user.unwrap(), arguments.user.keys.store.keys.unwrap()),
             _ => panic!("{line}"),
         };
-        assert_eq!(user_of("client whoami"), ("alice".into(), "k".into()));
-        assert_eq!(user_of("client whoami --user bob"), ("bob".into(), "k".into()));
+        assert_eq!(parse_user("client whoami"), ("alice".into(), "k".into()));
+        assert_eq!(parse_user("client whoami --user bob"), ("bob".into(), "k".into()));
         let target = parse("client status").unwrap().target;
         assert_eq!((target.nodes, target.ca), (cli.target.nodes.clone(), Some("my.pem".into())));
         for line in ["client status --nodes 127.0.0.1:3", "client --nodes 127.0.0.1:3 status"] {

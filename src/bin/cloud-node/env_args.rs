@@ -5,43 +5,48 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
 use image_cloud_base::config::ConfigError;
-use image_cloud_base::config::env::{LOG_LEVEL, NODE_ID, PEERS_JSON, PORT, Variables};
+use image_cloud_base::config::env::{EnvOverrides, LOG_LEVEL, NODE_ID, PEERS_JSON, PORT};
 use image_cloud_base::id::NodeId;
 use image_cloud_node::daemon::{init_logging, is_rust_log_set};
 
 use crate::node_args::NodeArguments;
 
 /// Command-line arguments together with the applicable environment variables.
-pub struct Given {
+pub struct ArgsWithEnv {
     /// `None` if the command applies to all nodes.
     pub node: Option<NodeId>,
     pub arguments: NodeArguments,
     /// `None` if `NODE_ID` is unset, or if the command line specifies a node, in which case the variables are ignored.
-    pub variables: Option<Variables>,
+    pub variables: Option<EnvOverrides>,
     matches: ArgMatches,
 }
 
 /// Makes the node argument required unless `NODE_ID` is set.
 pub fn command(mut command: Command) -> Command {
-    let is_alone = std::env::args_os().len() == 1;
-    if is_alone && Variables::new(variable).is_none() && variable(PEERS_JSON).is_some_and(|peers| !peers.is_empty()) {
+    let has_no_args = std::env::args_os().len() == 1;
+    if has_no_args && EnvOverrides::new(env_var).is_none() && env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty())
+    {
         let text = format!("{PEERS_JSON} is set, but not {NODE_ID}: it says which node this is, as in {NODE_ID}=1");
         command.error(ErrorKind::MissingRequiredArgument, text).exit();
     }
-    command.mut_arg("node", |node| node.required(Variables::new(variable).is_none()))
+    command.mut_arg("node", |node| node.required(EnvOverrides::new(env_var).is_none()))
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     Some(std::env::var_os(name)?.to_string_lossy().into_owned())
 }
 
-impl Given {
+impl ArgsWithEnv {
     /// Merges arguments and variables, initializes logging at the resulting level, and warns about ignored variables.
-    pub fn new(arguments: &NodeArguments, matches: &ArgMatches) -> Result<Given, ConfigError> {
-        let mut given =
-            Given { node: arguments.node, arguments: arguments.clone(), variables: None, matches: matches.clone() };
+    pub fn new(arguments: &NodeArguments, matches: &ArgMatches) -> Result<ArgsWithEnv, ConfigError> {
+        let mut args = ArgsWithEnv {
+            node: arguments.node,
+            arguments: arguments.clone(),
+            variables: None,
+            matches: matches.clone(),
+        };
         let mut ignored = Vec::new();
-        match (Variables::new(variable), given.node) {
+        match (EnvOverrides::new(env_var), args.node) {
             (Some(variables), Some(node)) => {
                 ignored.push(format!("{variables}: not used, since the command line names node {node}"));
             }
@@ -51,20 +56,20 @@ impl Given {
                 {
                     ignored.push(format!("{LOG_LEVEL}={level}: not used, since RUST_LOG is set"));
                 }
-                if let (Some(listen), Some(by)) = (&given.arguments.listen, given.origin("listen"))
+                if let (Some(listen), Some(origin)) = (&args.arguments.listen, args.origin("listen"))
                     && let Some(port) = variables.remove(PORT)
                     && port.trim() != listen.port().to_string()
                 {
-                    ignored.push(format!("{PORT}={port}: not used, since {by} says {listen}"));
+                    ignored.push(format!("{PORT}={port}: not used, since {origin} says {listen}"));
                 }
-                given.node = Some(variables.node()?);
-                given.variables = Some(variables);
+                args.node = Some(variables.node()?);
+                args.variables = Some(variables);
             }
             (None, _) => {}
         }
-        init_logging(given.variables.as_ref().map_or(Ok(None), Variables::log_level)?);
+        init_logging(args.variables.as_ref().map_or(Ok(None), EnvOverrides::log_level)?);
         ignored.iter().for_each(|text| log::warn!("{text}"));
-        Ok(given)
+        Ok(args)
     }
 
     /// Returns the flag or variable that set an argument, or `None` if it has its default value.
@@ -74,10 +79,10 @@ impl Given {
             return None;
         }
         let command = NodeArguments::augment_args(Command::new("cloud-node"));
-        let known = command.get_arguments().find(|known| known.get_id() == argument)?;
+        let arg = command.get_arguments().find(|arg| arg.get_id() == argument)?;
         match self.matches.value_source(argument)? {
-            ValueSource::CommandLine => Some(format!("--{}", known.get_long()?)),
-            ValueSource::EnvVariable => Some(known.get_env()?.to_string_lossy().into_owned()),
+            ValueSource::CommandLine => Some(format!("--{}", arg.get_long()?)),
+            ValueSource::EnvVariable => Some(arg.get_env()?.to_string_lossy().into_owned()),
             _ => None,
         }
     }

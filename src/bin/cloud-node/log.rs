@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use image_cloud_base::protocol::log_tail::ENTRIES_LIMIT;
+use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_base::units::parse::whole;
+use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::observe::LogTable;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::data_dir::DataDir;
@@ -23,7 +23,7 @@ pub struct LogArguments {
     #[arg(required = true, value_name = "DIR")]
     directories: Vec<PathBuf>,
     /// Number of entries to show
-    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = whole(1..=ENTRIES_LIMIT))]
+    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]
     last: usize,
     /// Include entries that only advance the clock
     #[arg(long)]
@@ -31,14 +31,16 @@ pub struct LogArguments {
 }
 
 /// Renders the last entries of each directory's log as a table.
-pub fn log(LogArguments { directories, last, all }: &LogArguments) -> Result<String, NodeError> {
-    let ends = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
-    let ends = ends.collect::<Result<Vec<_>, _>>()?;
-    if let Some(node) =
-        ends.iter().enumerate().find_map(|(place, end)| ends[..place].iter().find(|one| one.node == end.node))
+pub fn render_log(LogArguments { directories, last, all }: &LogArguments) -> Result<String, NodeError> {
+    let tails = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
+    let tails = tails.collect::<Result<Vec<_>, _>>()?;
+    if let Some(node) = tails
+        .iter()
+        .enumerate()
+        .find_map(|(index, tail)| tails[..index].iter().find(|earlier| earlier.node == tail.node))
     {
         return Err(NodeError::SameNode { node: node.node });
     }
-    let lines = LogTable::of(&ends, *last).lines(terminal_width().map(usize::from));
+    let lines = LogTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
     Ok(lines.join("\n") + "\n")
 }

@@ -14,16 +14,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
-use image_cloud_base::config::secrets::bundles::Occasion;
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_as};
+use image_cloud_base::config::secrets::bundles::BundleAction;
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::KeyId;
-use image_cloud_client::runner::Chosen;
-use image_cloud_node::admin::key_command::{self, KeyPlace};
+use image_cloud_client::runner::SelectedCluster;
+use image_cloud_node::admin::key_command::{self, KeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_logging;
 
-use up::Which;
+use up::NodeSelector;
 
 #[cfg(feature = "dist")]
 #[global_allocator]
@@ -99,7 +99,7 @@ Examples:
         #[arg(long)]
         renew: bool,
         /// Create a bundle for a new node or replacement machine, leaving the other bundles unchanged
-        #[arg(long, value_name = "N=HOST:PORT", conflicts_with_all = ["renew", "config"], value_parser = added_node)]
+        #[arg(long, value_name = "N=HOST:PORT", conflicts_with_all = ["renew", "config"], value_parser = parse_added_node)]
         add: Option<ConfiguredNode>,
     },
     /// Delete the local data of one or all nodes; fails if the node is running
@@ -111,12 +111,12 @@ Examples:
                                  any more")]
     Reset {
         /// Node ID, or `all`
-        node: Which,
+        node: NodeSelector,
         /// Delete the data (default: dry run)
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        place: up::PlaceArguments,
+        place: up::ClusterPathArguments,
     },
     /// Restore a single-node cluster from a backup created by `client backup`
     Restore(restore::RestoreArguments),
@@ -175,62 +175,62 @@ struct KeyArguments {
 }
 
 impl KeyArguments {
-    fn place(&self) -> Result<KeyPlace, NodeError> {
+    fn location(&self) -> Result<KeyLocation, NodeError> {
         if let Some(out) = &self.out {
-            return Ok(KeyPlace::Bundles(out.clone()));
+            return Ok(KeyLocation::Bundles(out.clone()));
         }
         let mut config = ClusterConfig::load(self.config.as_deref())?;
         config.data = self.data.clone().unwrap_or(config.data);
         config.secrets = self.secrets.clone().or(config.secrets);
-        Ok(KeyPlace::Directory(config.secrets_directory()))
+        Ok(KeyLocation::Directory(config.secrets_directory()))
     }
 }
 
 /// Parses a node ID and address, e.g. `4=10.0.0.4:8001`.
-fn added_node(text: &str) -> Result<ConfiguredNode, String> {
-    let wrong = || format!("\"{text}\" is not a node with its address, as in 4=10.0.0.4:8001");
-    let (id, http) = text.split_once('=').ok_or_else(wrong)?;
-    Ok(ConfiguredNode { id: id.parse()?, http: http.parse().map_err(|_| wrong())?, peer: None })
+fn parse_added_node(text: &str) -> Result<ConfiguredNode, String> {
+    let invalid = || format!("\"{text}\" is not a node with its address, as in 4=10.0.0.4:8001");
+    let (id, http) = text.split_once('=').ok_or_else(invalid)?;
+    Ok(ConfiguredNode { id: id.parse()?, http: http.parse().map_err(|_| invalid())?, peer: None })
 }
 
 fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
     match (&arguments.command, arguments.node.node) {
         (Some(Command::Init { out, config, renew, add }), _) => {
-            let occasion = if *renew { Occasion::Renew } else { Occasion::Create };
+            let action = if *renew { BundleAction::Renew } else { BundleAction::Create };
             let text = match add {
                 Some(node) => init::add(node, out)?,
-                None => init::init(&ClusterConfig::load(config.as_deref())?, out, occasion)?,
+                None => init::init(&ClusterConfig::load(config.as_deref())?, out, action)?,
             };
-            say(&text);
+            print_output(&text);
             Ok(())
         }
         (Some(Command::Reset { node, yes, place }), _) => {
-            let Chosen { config, .. } = place.chosen_for_node()?;
-            say(&match node {
-                Which::Node(node) => reset(&config, *node, *yes)?,
-                Which::All => reset_all(&config, *yes)?,
+            let SelectedCluster { config, .. } = place.select_cluster_for_admin()?;
+            print_output(&match node {
+                NodeSelector::Node(node) => reset(&config, *node, *yes)?,
+                NodeSelector::All => reset_all(&config, *yes)?,
             });
             Ok(())
         }
-        (Some(Command::Restore(arguments)), _) => restore::restore(arguments).map(|text| say(&text)),
-        (Some(Command::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| say(&text)),
+        (Some(Command::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_output(&text)),
+        (Some(Command::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_output(&text)),
         (Some(Command::Key { action, place }), _) => {
-            let place = place.place()?;
-            say(&match action {
-                KeyAction::Rotate => key_command::rotate(&place)?,
-                KeyAction::Retire { id } => key_command::retire(&place, *id)?,
-                KeyAction::List => key_command::list(&place)?,
-                KeyAction::NewToken => key_command::new_token(&place)?,
+            let location = place.location()?;
+            print_output(&match action {
+                KeyAction::Rotate => key_command::rotate(&location)?,
+                KeyAction::Retire { id } => key_command::retire(&location, *id)?,
+                KeyAction::List => key_command::list(&location)?,
+                KeyAction::NewToken => key_command::rotate_admin_token(&location)?,
             });
             Ok(())
         }
-        (Some(Command::Log(arguments)), _) => log::log(arguments).map(|text| say(&text)),
+        (Some(Command::Log(arguments)), _) => log::render_log(arguments).map(|text| print_output(&text)),
         (Some(Command::Openapi), _) => {
-            say(&(image_cloud_node::http::openapi_json() + "\n"));
+            print_output(&(image_cloud_node::http::openapi_json() + "\n"));
             Ok(())
         }
         (Some(Command::Config(arguments)), _) => {
-            say(&settings::show(arguments, matches)?);
+            print_output(&settings::render_config(arguments, matches)?);
             Ok(())
         }
         (None, _) => node::run(&arguments.node, matches),
@@ -241,12 +241,12 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
 }
 
 /// Prints to stdout, ignoring errors: a broken pipe does not undo the command's effects.
-fn say(text: &str) {
+fn print_output(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
 fn main() -> ExitCode {
-    let (arguments, matches): (Arguments, _) = parse_as(env_args::command(Arguments::command()));
+    let (arguments, matches): (Arguments, _) = parse_with_command(env_args::command(Arguments::command()));
     // A node initializes logging itself, after loading the configured log level.
     if !matches!(arguments.command, None | Some(Command::Config(_))) {
         init_logging(None);
@@ -260,7 +260,7 @@ fn main() -> ExitCode {
     };
     ExitCode::from(result.unwrap_or_else(|error| {
         eprintln!("cloud-node: {error}");
-        if error.is_usage() { 2 } else { 1 }
+        if error.is_usage_error() { 2 } else { 1 }
     }))
 }
 
@@ -272,7 +272,7 @@ fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
             ExitCode::from(match () {
                 () if error.is_usage() => 2,
                 () if error.is_removal() => 5,
-                () if error.is_damage() => 6,
+                () if error.is_corruption() => 6,
                 () => 1,
             })
         }

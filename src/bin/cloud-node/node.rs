@@ -5,17 +5,17 @@ use clap::ArgMatches;
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTls};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::membership::Place;
-use image_cloud_core::election::FirstStart;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::NodeOptions;
 
-use crate::env_args::Given;
+use crate::env_args::ArgsWithEnv;
 use crate::node_args::NodeArguments;
 
 /// Arguments that override a cluster-wide setting, paired with the setting's key. `cloud-node config` reports the
 /// argument as the setting's origin.
-const SETTINGS: [(&str, &str); 8] = [
+const SETTING_OVERRIDES: [(&str, &str); 8] = [
     ("data", "data"),
     ("secrets", "secrets"),
     ("insecure_http", "http.tls"),
@@ -28,35 +28,35 @@ const SETTINGS: [(&str, &str); 8] = [
 
 /// Runs the node specified on the command line or by `NODE_ID`.
 pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeError> {
-    let given = Given::new(arguments, matches)?;
-    let id = given.node.expect("clap demands a node unless a variable names it");
-    let options = options(id, &given)?;
-    if let Some(variables) = &given.variables {
+    let args = ArgsWithEnv::new(arguments, matches)?;
+    let id = args.node.expect("clap demands a node unless a variable names it");
+    let options = build_options(id, &args)?;
+    if let Some(variables) = &args.variables {
         log::info!("node {id}: configured by {variables}");
     }
     image_cloud_node::daemon::run(options)
 }
 
 /// Merges the configuration file, environment variables and arguments into the options for node `id`.
-pub fn options(id: NodeId, given: &Given) -> Result<NodeOptions, NodeError> {
-    let arguments = &given.arguments;
+pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, NodeError> {
+    let arguments = &args.arguments;
     let mut config = load_config(arguments)?;
     let default_secrets = config.secrets_directory();
-    if let Some(variables) = &given.variables {
-        let listens = arguments.listen.as_ref().map(Address::port).zip(given.origin("listen"));
-        variables.apply(&mut config, listens)?;
+    if let Some(variables) = &args.variables {
+        let listen_port = arguments.listen.as_ref().map(Address::port).zip(args.origin("listen"));
+        variables.apply(&mut config, listen_port)?;
     }
-    if arguments.secrets.is_some() && !config.names_nodes() {
+    if arguments.secrets.is_some() && !config.has_explicit_nodes() {
         log::warn!(
             "there is no configuration that lists the nodes, so the others are looked for on this machine: copy cluster.toml from where \
              `cloud-node init` ran, and put it beside the bundle or name it with --config"
         );
     }
-    apply_arguments(&mut config, given);
+    apply_arguments(&mut config, args);
     let secrets_from = Some(default_secrets).filter(|_| arguments.join && config.secrets.is_none());
     // A node added at runtime may be missing from the configuration file. It discovers its peers from its log.
-    let was_taken_in = arguments.join || config.node_directory(id).exists();
-    if let (Err(_), true, Some(http)) = (config.node(id), was_taken_in, &arguments.listen) {
+    let was_added = arguments.join || config.node_directory(id).exists();
+    if let (Err(_), true, Some(http)) = (config.node(id), was_added, &arguments.listen) {
         config.nodes.push(ConfiguredNode { id, http: http.clone(), peer: None });
     }
     let configured = config.node(id).map_err(NodeError::NotConfigured)?.clone();
@@ -64,45 +64,46 @@ pub fn options(id: NodeId, given: &Given) -> Result<NodeOptions, NodeError> {
         node.http = arguments.listen.clone().unwrap_or_else(|| node.http.clone());
         node.peer = arguments.peer_listen.clone().or_else(|| node.peer.clone());
     }
-    let addresses: Vec<String> = ["listen", "peer_listen"].into_iter().filter_map(|one| given.origin(one)).collect();
+    let addresses: Vec<String> =
+        ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument)).collect();
     if !addresses.is_empty() {
-        config.origins.note(&format!("nodes.{id}"), addresses.join(", "));
+        config.origins.record(&format!("nodes.{id}"), addresses.join(", "));
     }
     config.validate()?;
-    let own = config.node(id)?;
-    let place = Place::new(
-        reachable_address(&own.http, &configured.http),
-        reachable_address(&own.peer_address(), &configured.peer_address()),
+    let effective = config.node(id)?;
+    let advertised = MemberAddresses::new(
+        reachable_address(&effective.http, &configured.http),
+        reachable_address(&effective.peer_address(), &configured.peer_address()),
     );
     let seed = arguments.seed.unwrap_or_else(image_cloud_base::time::unix_millis);
     let first_start = match (arguments.join, arguments.bootstrap) {
-        (true, _) => FirstStart::Never,
-        (false, true) => FirstStart::Majority,
-        (false, false) => FirstStart::Everybody,
+        (true, _) => BootstrapMode::Never,
+        (false, true) => BootstrapMode::Majority,
+        (false, false) => BootstrapMode::Everybody,
     };
     let (home, exit_with_parent) = (arguments.home.home.clone(), arguments.with_parent);
-    Ok(NodeOptions { id, config, first_start, place, home, secrets_from, seed, exit_with_parent })
+    Ok(NodeOptions { id, config, first_start, place: advertised, home, secrets_from, seed, exit_with_parent })
 }
 
 /// Returns the cluster-wide configuration, ignoring node-specific arguments.
-pub fn of_all(given: &Given) -> Result<ClusterConfig, ConfigError> {
-    let mut config = load_config(&given.arguments)?;
-    apply_arguments(&mut config, given);
+pub fn cluster_config(args: &ArgsWithEnv) -> Result<ClusterConfig, ConfigError> {
+    let mut config = load_config(&args.arguments)?;
+    apply_arguments(&mut config, args);
     config.validate()?;
     Ok(config)
 }
 
 fn load_config(arguments: &NodeArguments) -> Result<ClusterConfig, ConfigError> {
-    let named = arguments.config.as_deref();
+    let path = arguments.config.as_deref();
     match &arguments.secrets {
-        Some(bundle) => ClusterConfig::load_for(bundle, named),
-        None => ClusterConfig::load(named),
+        Some(bundle) => ClusterConfig::load_for(bundle, path),
+        None => ClusterConfig::load(path),
     }
 }
 
 /// Applies the arguments that override cluster-wide settings.
-fn apply_arguments(config: &mut ClusterConfig, given: &Given) {
-    let arguments = given.arguments.clone();
+fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
+    let arguments = args.arguments.clone();
     config.data = arguments.data.unwrap_or_else(|| config.data.clone());
     config.secrets = arguments.secrets.or_else(|| config.secrets.clone());
     if arguments.insecure_http {
@@ -113,15 +114,15 @@ fn apply_arguments(config: &mut ClusterConfig, given: &Given) {
     config.jobs.simulated_delay_ms = arguments.simulated_delay.unwrap_or(config.jobs.simulated_delay_ms);
     config.jobs.cover = arguments.cover.or_else(|| config.jobs.cover.clone());
     config.failures.random |= arguments.failures;
-    for (argument, key) in SETTINGS {
-        if let Some(origin) = given.origin(argument) {
-            config.origins.note(key, origin);
+    for (argument, key) in SETTING_OVERRIDES {
+        if let Some(origin) = args.origin(argument) {
+            config.origins.record(key, origin);
         }
     }
 }
 
-/// Returns the address to advertise for a node bound to `listens`. A wildcard address (0.0.0.0) has no usable host, so
+/// Returns the address to advertise for a node bound to `listen_address`. A wildcard address (0.0.0.0) has no usable host, so
 /// the configured host is used.
-fn reachable_address(listens: &Address, configured: &Address) -> Address {
-    if listens.is_unspecified() { configured.with_port(listens.port()) } else { listens.clone() }
+fn reachable_address(listen_address: &Address, configured: &Address) -> Address {
+    if listen_address.is_unspecified() { configured.with_port(listen_address.port()) } else { listen_address.clone() }
 }

@@ -6,7 +6,7 @@ use image_cloud_base::config::StrategyName;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
 
-use crate::lan::HomeArgument;
+use crate::lan::LanArgument;
 
 #[derive(Clone, clap::Args)]
 pub struct NodeArguments {
@@ -42,7 +42,7 @@ pub struct NodeArguments {
     #[arg(long, env = "CLOUD_SIMULATED_DELAY_MS", value_name = "MS")]
     pub simulated_delay: Option<u64>,
     #[command(flatten)]
-    pub home: HomeArgument,
+    pub home: LanArgument,
     /// Simulate random failures (by default a 20% chance every 30 s, lasting 10 to 20 s)
     #[arg(long, env = "CLOUD_FAILURES")]
     pub failures: bool,

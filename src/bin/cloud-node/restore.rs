@@ -8,18 +8,18 @@ use std::time::Duration;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, is_bundle};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::membership::Place;
-use image_cloud_client::api::Living;
-use image_cloud_client::runner::Chosen;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_client::api::RunningNode;
+use image_cloud_client::runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
-use image_cloud_node::admin::restore::{SoleMember, rehearse};
-use image_cloud_node::admin::restore_error::SoleMemberError;
+use image_cloud_node::admin::restore::{RecoveryPlan, verify_backup};
+use image_cloud_node::admin::restore_error::DisasterRecoveryError;
 
-use crate::up::PlaceArguments;
+use crate::up::ClusterPathArguments;
 
 /// Timeout for probing former members. Mistaking a running member for a dead one would cause split brain.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 #[command(before_help = "\
@@ -45,7 +45,7 @@ pub struct RestoreArguments {
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
-    place: PlaceArguments,
+    place: ClusterPathArguments,
 }
 
 #[derive(clap::Args)]
@@ -66,7 +66,7 @@ pub struct RescueArguments {
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
-    place: PlaceArguments,
+    place: ClusterPathArguments,
 }
 
 /// The configuration and paths of the cluster being recovered.
@@ -79,71 +79,82 @@ struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    fn new(place: &'a PlaceArguments, bundle: Option<&'a Path>) -> Result<Self, NodeError> {
-        let Chosen { mut config, file } = match bundle {
+    fn new(location: &'a ClusterPathArguments, bundle: Option<&'a Path>) -> Result<Self, NodeError> {
+        let SelectedCluster { mut config, file } = match bundle {
             Some(bundle) => {
-                let config = ClusterConfig::load_for(bundle, place.config.as_deref())?;
-                Chosen { config, file: place.config.clone() }
+                let config = ClusterConfig::load_for(bundle, location.config.as_deref())?;
+                SelectedCluster { config, file: location.config.clone() }
             }
-            None => place.chosen_for_node()?,
+            None => location.select_cluster_for_admin()?,
         };
-        let data = place.data.as_deref();
+        let data = location.data.as_deref();
         config.data = data.map_or(config.data, Path::to_owned);
         config.secrets = bundle.map(Path::to_owned).or(config.secrets);
         Ok(Recovery { config, file, data, bundle })
     }
 
     /// Returns each node's configured addresses, falling back to its former ones.
-    fn places(&self, member: &SoleMember) -> BTreeMap<NodeId, Place> {
-        let mut places: BTreeMap<_, _> =
-            member.former().iter().map(|(former, place)| (former.node, place.clone())).collect();
-        if self.config.names_nodes() {
-            places.extend(self.config.nodes.iter().map(|node| (node.id, node.place())));
+    fn member_addresses(&self, member: &RecoveryPlan) -> BTreeMap<NodeId, MemberAddresses> {
+        let mut addresses: BTreeMap<_, _> =
+            member.former_members().iter().map(|(former, address)| (former.node, address.clone())).collect();
+        if self.config.has_explicit_nodes() {
+            addresses.extend(self.config.nodes.iter().map(|node| (node.id, node.addresses())));
         }
-        places
+        addresses
     }
 
     /// Returns the follow-up commands: start this node, then add the others.
-    fn next_commands(&self, node: NodeId, places: &BTreeMap<NodeId, Place>) -> String {
+    fn next_commands(&self, node: NodeId, addresses: &BTreeMap<NodeId, MemberAddresses>) -> String {
         let flag =
             |name, path: Option<&Path>| path.map_or_else(String::new, |path| format!(" --{name} {}", path.display()));
-        let file = flag("config", self.file.as_deref());
-        let place = format!("{file}{}", flag("data", self.data));
-        let is_elsewhere = self.data.is_some() || self.bundle.is_some();
-        let token = is_elsewhere.then(|| self.config.secrets_directory().join(ADMIN_TOKEN_FILE));
-        let client = format!("{file}{}", flag("admin-token-file", token.as_deref()));
+        let config_flag = flag("config", self.file.as_deref());
+        let location_flags = format!("{config_flag}{}", flag("data", self.data));
+        let has_custom_paths = self.data.is_some() || self.bundle.is_some();
+        let token = has_custom_paths.then(|| self.config.secrets_directory().join(ADMIN_TOKEN_FILE));
+        let client_flags = format!("{config_flag}{}", flag("admin-token-file", token.as_deref()));
 
         // A node at its configured address needs no listen flags.
-        let listens = |id: NodeId| match places.get(&id) {
-            Some(place) if !self.config.node(id).is_ok_and(|configured| configured.place().is_at(place)) => {
-                format!(" --listen {} --peer-listen {}", place.http, place.peer)
+        let listen_flags = |id: NodeId| match addresses.get(&id) {
+            Some(address)
+                if !self.config.node(id).is_ok_and(|configured| configured.addresses().has_same_addresses(address)) =>
+            {
+                format!(" --listen {} --peer-listen {}", address.http, address.peer)
             }
             _ => String::new(),
         };
 
-        let start = |id: NodeId, how: &str| {
+        let start_command = |id: NodeId, extra_flags: &str| {
             let bundle = self.bundle.map(|bundle| bundle.with_file_name(format!("node-{id}")));
-            format!("  cloud-node {id}{how}{}{place}{}\n", listens(id), flag("secrets", bundle.as_deref()))
+            format!(
+                "  cloud-node {id}{extra_flags}{}{location_flags}{}\n",
+                listen_flags(id),
+                flag("secrets", bundle.as_deref())
+            )
         };
         // `cloud-node up` starts the configured nodes on this machine.
-        let is_started_by_up = |id| self.bundle.is_none() && listens(node).is_empty() && listens(id).is_empty();
+        let is_started_by_up =
+            |id| self.bundle.is_none() && listen_flags(node).is_empty() && listen_flags(id).is_empty();
 
-        let others = || places.iter().filter(|(other, _)| **other != node);
+        let others = || addresses.iter().filter(|(other, _)| **other != node);
         let mut text = "Next:\n".to_owned();
         for (id, _) in others().filter(|(id, _)| self.bundle.is_none() && self.config.node_directory(**id).exists()) {
-            let _ = writeln!(text, "  cloud-node reset {id} --yes{place}");
+            let _ = writeln!(text, "  cloud-node reset {id} --yes{location_flags}");
         }
-        text += &if is_started_by_up(node) { format!("  cloud-node up --detach{place}\n") } else { start(node, "") };
+        text += &if is_started_by_up(node) {
+            format!("  cloud-node up --detach{location_flags}\n")
+        } else {
+            start_command(node, "")
+        };
         if self.bundle.is_some() && others().next().is_some() {
             text += "Then the others, on their machines, each with an empty data directory (`cloud-node reset NODE --yes` empties it):\n";
         }
-        for (id, Place { http, peer, .. }) in others() {
+        for (id, MemberAddresses { http, peer, .. }) in others() {
             if !is_started_by_up(*id) {
-                text += &start(*id, " --join");
+                text += &start_command(*id, " --join");
             }
-            let is_beside = Place::beside(http).is_some_and(|beside| beside.peer == *peer);
-            let peer = if is_beside { String::new() } else { format!(" --peer {peer}") };
-            let _ = writeln!(text, "  client members add {id} {http}{peer}{client}");
+            let is_default_peer = MemberAddresses::from_http(http).is_some_and(|default| default.peer == *peer);
+            let peer = if is_default_peer { String::new() } else { format!(" --peer {peer}") };
+            let _ = writeln!(text, "  client members add {id} {http}{peer}{client_flags}");
         }
         text
     }
@@ -154,18 +165,18 @@ pub fn restore(arguments: &RestoreArguments) -> Result<String, NodeError> {
     let RestoreArguments { file, node, secrets, place, .. } = arguments;
     let recovery = Recovery::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
     let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
-    let Some(node) = node.filter(|_| !arguments.check) else { return rehearse(file, &secrets) };
+    let Some(node) = node.filter(|_| !arguments.check) else { return verify_backup(file, &secrets) };
     block_on_runtime(async {
-        let member = SoleMember::of_backup(file, node, &recovery.config, &secrets)?;
-        let places = recovery.places(&member);
-        check_that_no_member_answers(&member, &recovery.config, &secrets).await?;
-        member.check_neighbours(&recovery.config).await?;
-        let done = member.in_words()?;
-        member.begin().await?;
+        let member = RecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
+        let addresses = recovery.member_addresses(&member);
+        ensure_no_member_is_running(&member, &recovery.config, &secrets).await?;
+        member.check_local_peers(&recovery.config).await?;
+        let summary = member.describe()?;
+        member.execute().await?;
         Ok(format!(
-            "{done}.\nWhat happened after the backup is undone: views that were spent since are there again, and so are rights that were taken \
+            "{summary}.\nWhat happened after the backup is undone: views that were spent since are there again, and so are rights that were taken \
              away. Who became a user since registers again with the same name.\n{}",
-            recovery.next_commands(node, &places)
+            recovery.next_commands(node, &addresses)
         ))
     })
 }
@@ -175,19 +186,19 @@ pub fn rescue(arguments: &RescueArguments) -> Result<String, NodeError> {
     let RescueArguments { node, yes, secrets, place } = arguments;
     let recovery = Recovery::new(place, secrets.as_deref())?;
     block_on_runtime(async {
-        let member = SoleMember::of_disk(*node, &recovery.config).await?;
-        let places = recovery.places(&member);
-        check_that_no_member_answers(&member, &recovery.config, &recovery.config.secrets_directory()).await?;
-        member.check_neighbours(&recovery.config).await?;
-        let done = member.in_words()?;
+        let member = RecoveryPlan::from_disk(*node, &recovery.config).await?;
+        let addresses = recovery.member_addresses(&member);
+        ensure_no_member_is_running(&member, &recovery.config, &recovery.config.secrets_directory()).await?;
+        member.check_local_peers(&recovery.config).await?;
+        let summary = member.describe()?;
         if !yes {
-            return Err(SoleMemberError::NotConfirmed(done).into());
+            return Err(DisasterRecoveryError::NotConfirmed(summary).into());
         }
-        let mut text = format!("{done}.\nWhat only the other nodes had is lost.\n");
-        if let Some(kept) = member.begin().await? {
-            let _ = writeln!(text, "Its old data is kept: when the cluster works, delete {}", kept.display());
+        let mut text = format!("{summary}.\nWhat only the other nodes had is lost.\n");
+        if let Some(old_data) = member.execute().await? {
+            let _ = writeln!(text, "Its old data is kept: when the cluster works, delete {}", old_data.display());
         }
-        Ok(text + &recovery.next_commands(*node, &places))
+        Ok(text + &recovery.next_commands(*node, &addresses))
     })
 }
 
@@ -198,29 +209,29 @@ fn block_on_runtime<T>(work: impl Future<Output = Result<T, NodeError>>) -> Resu
 
 /// Guards against split brain by failing if a former member is still running. Probes each member's old address and, in
 /// case it has moved, the configured addresses. `secrets` is the directory with the credentials for the probes.
-async fn check_that_no_member_answers(
-    member: &SoleMember,
+async fn ensure_no_member_is_running(
+    member: &RecoveryPlan,
     config: &ClusterConfig,
     secrets: &Path,
 ) -> Result<(), NodeError> {
-    let system = |error: ClientError| NodeError::System(error.to_string());
-    let former = member.former().values().map(|place| &place.http);
+    let system_error = |error: ClientError| NodeError::System(error.to_string());
+    let former = member.former_members().values().map(|address| &address.http);
     let addresses = former.chain(config.nodes.iter().map(|node| &node.http));
     let urls: BTreeSet<String> = addresses.map(|address| config.http.url(address)).collect();
     let nodes = urls.into_iter().map(|url| NodeAddress { node: None, url }).collect();
     let mut settings = ClientSettings::new(nodes, rand::random());
-    let shown = ClusterConfig { secrets: Some(secrets.to_owned()), ..ClusterConfig::default() };
-    settings.credentials = ClientCredentials::found(&shown, None, None)?;
-    settings.query_timeout = ANSWER_WAIT;
-    let members = member.former().keys().copied().collect();
-    let living = Cluster::new(settings).map_err(system)?.living(member.cluster(), &members).await;
-    if living.is_empty() {
+    let credentials_config = ClusterConfig { secrets: Some(secrets.to_owned()), ..ClusterConfig::default() };
+    settings.credentials = ClientCredentials::load(&credentials_config, None, None)?;
+    settings.query_timeout = MEMBER_PROBE_TIMEOUT;
+    let members = member.former_members().keys().copied().collect();
+    let running = Cluster::new(settings).map_err(system_error)?.find_running_nodes(member.cluster(), &members).await;
+    if running.is_empty() {
         return Ok(());
     }
-    let name = |Living { address, node }: Living| {
-        let who = node.map_or_else(|| "a node".to_owned(), |node| format!("node {node}"));
-        format!("{who} answers at {address}")
+    let describe = |RunningNode { address, node }: RunningNode| {
+        let subject = node.map_or_else(|| "a node".to_owned(), |node| format!("node {node}"));
+        format!("{subject} answers at {address}")
     };
-    let nodes = living.into_iter().map(name).collect::<Vec<_>>().join(", ");
-    Err(SoleMemberError::Lives { nodes }.into())
+    let nodes = running.into_iter().map(describe).collect::<Vec<_>>().join(", ");
+    Err(DisasterRecoveryError::Lives { nodes }.into())
 }

@@ -5,7 +5,7 @@ use clap::{ArgMatches, CommandFactory};
 use image_cloud_base::config;
 use image_cloud_node::admin::NodeError;
 
-use crate::env_args::Given;
+use crate::env_args::ArgsWithEnv;
 use crate::node_args::NodeArguments;
 use crate::{Arguments, node};
 
@@ -21,13 +21,13 @@ Behind each setting stands what has set it: default, the file, a flag or a varia
 pub struct ConfigArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Form,
+    output: ConfigFormat,
     #[command(flatten)]
     node: NodeArguments,
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
-enum Form {
+enum ConfigFormat {
     /// Configuration file format
     #[default]
     Toml,
@@ -36,24 +36,24 @@ enum Form {
 }
 
 /// Renders the effective settings in the requested format.
-pub fn show(arguments: &ConfigArguments, matches: &ArgMatches) -> Result<String, NodeError> {
+pub fn render_config(arguments: &ConfigArguments, matches: &ArgMatches) -> Result<String, NodeError> {
     let matches = matches.subcommand_matches("config").unwrap_or(matches);
-    let given = Given::new(&arguments.node, matches)?;
-    let config = match given.node {
-        Some(id) => node::options(id, &given)?.config,
+    let args = ArgsWithEnv::new(&arguments.node, matches)?;
+    let config = match args.node {
+        Some(id) => node::build_options(id, &args)?.config,
         None => {
-            let mut origins = ["listen", "peer_listen"].into_iter().filter_map(|argument| given.origin(argument));
+            let mut origins = ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument));
             if let Some(flag) = origins.find(|origin| origin.starts_with("--")) {
                 let text = format!("{flag} is about one node: name it, as in cloud-node config 2 {flag} HOST:PORT");
                 Arguments::command().error(ErrorKind::MissingRequiredArgument, text).exit()
             }
-            node::of_all(&given)?
+            node::cluster_config(&args)?
         }
     };
     let settings = config.settings()?;
     match arguments.output {
-        Form::Toml => Ok(config::as_file(&settings)),
-        Form::Json => {
+        ConfigFormat::Toml => Ok(config::format_settings(&settings)),
+        ConfigFormat::Json => {
             let json = serde_json::to_string(&settings).map_err(|error| NodeError::System(error.to_string()))?;
             Ok(json + "\n")
         }

@@ -13,36 +13,36 @@ use std::time::Duration;
 use clap::value_parser;
 use futures::future::join_all;
 use image_cloud_base::config::env::NODE_ID;
-use image_cloud_base::config::secrets::{CertificateFault, SecretsError};
+use image_cloud_base::config::secrets::{CredentialsError, SecretsError};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::signals::StopSignals;
+use image_cloud_base::signals::ShutdownListener;
 use image_cloud_base::time::now;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::Overview;
-use image_cloud_client::runner::control_socket::{self, Control, Request};
-use image_cloud_client::runner::{BoundedFile, Chosen, Log, Plan, Runner, RunnerError};
+use image_cloud_client::runner::control_socket::{self, ControlRequest, ControlServer};
+use image_cloud_client::runner::{CombinedLog, RotatingFile, Runner, RunnerConfig, RunnerError, SelectedCluster};
 use image_cloud_client::{AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
-use image_cloud_node::daemon::home_addresses;
+use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
 
-use crate::lan::{self, HomeArgument, in_words};
+use crate::lan::{self, LanArgument, format_addresses};
 
 /// Exit code when the request fails, fully or in part.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 /// Exit code when the arguments are invalid for this machine or its configuration.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 /// Exit code when a node is not ready.
-const NOT_READY: u8 = 4;
+const EXIT_NOT_READY: u8 = 4;
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Paths that select the cluster.
 #[derive(Clone, Debug, clap::Args)]
-pub struct PlaceArguments {
+pub struct ClusterPathArguments {
     /// Configuration file [default: config/cluster.toml, then ./cluster.toml]
     #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -69,7 +69,7 @@ pub struct UpArguments {
     count: Option<u16>,
     /// Start only these nodes, e.g. 1,3
     #[arg(long, value_name = "NODES", value_delimiter = ',', default_value = "all")]
-    nodes: Vec<Which>,
+    nodes: Vec<NodeSelector>,
     /// Do not restart nodes that crash
     #[arg(long)]
     no_auto_restart: bool,
@@ -79,9 +79,9 @@ pub struct UpArguments {
     #[arg(long, hide = true)]
     in_background: bool,
     #[command(flatten)]
-    home: HomeArgument,
+    home: LanArgument,
     #[command(flatten)]
-    place: PlaceArguments,
+    place: ClusterPathArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -94,9 +94,9 @@ They hand over, finish their jobs and stop. Their data stays.")]
 pub struct DownArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
-    nodes: Vec<Which>,
+    nodes: Vec<NodeSelector>,
     #[command(flatten)]
-    place: PlaceArguments,
+    place: ClusterPathArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -109,12 +109,12 @@ The next node is stopped when the one before is ready again, so no request is le
 pub struct RestartArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', required = true)]
-    nodes: Vec<Which>,
+    nodes: Vec<NodeSelector>,
     /// Restart even if another node is down and the cluster temporarily cannot accept writes
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
-    place: PlaceArguments,
+    place: ClusterPathArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -128,50 +128,50 @@ A node is ready when it takes requests.")]
 pub struct ReadyArguments {
     /// Node ID, or `all`
     #[arg(default_value = "all")]
-    node: Which,
+    node: NodeSelector,
     /// Maximum time to wait for readiness
-    #[arg(short, long, value_name = "TIME", value_parser = duration)]
+    #[arg(short, long, value_name = "TIME", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// Secrets bundle that the node was started with
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
-    place: PlaceArguments,
+    place: ClusterPathArguments,
 }
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One node or all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum NodeSelector {
     All,
     Node(NodeId),
 }
 
-impl FromStr for Which {
+impl FromStr for NodeSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "all" => Ok(Which::All),
-            _ => text.parse().map(Which::Node).map_err(|error: String| format!("{error}, or \"all\"")),
+            "all" => Ok(NodeSelector::All),
+            _ => text.parse().map(NodeSelector::Node).map_err(|error: String| format!("{error}, or \"all\"")),
         }
     }
 }
 
 /// Returns the selected node IDs, or `None` if `all` is among the selectors.
-fn node_ids(nodes: &[Which]) -> Option<Vec<NodeId>> {
-    nodes.iter().map(|which| if let Which::Node(node) = which { Some(*node) } else { None }).collect()
+fn node_ids(nodes: &[NodeSelector]) -> Option<Vec<NodeId>> {
+    nodes.iter().map(|selector| if let NodeSelector::Node(node) = selector { Some(*node) } else { None }).collect()
 }
 
-impl PlaceArguments {
-    pub fn chosen(&self) -> Result<Chosen, RunnerError> {
-        Chosen::load(self.config.as_deref(), self.data.as_deref())
+impl ClusterPathArguments {
+    pub fn select_cluster(&self) -> Result<SelectedCluster, RunnerError> {
+        SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
     }
 
-    /// Like [`PlaceArguments::chosen`], for commands that administer a node's files.
-    pub fn chosen_for_node(&self) -> Result<Chosen, NodeError> {
-        self.chosen().map_err(|error| match error {
+    /// Like [`ClusterPathArguments::select_cluster`], for commands that administer a node's files.
+    pub fn select_cluster_for_admin(&self) -> Result<SelectedCluster, NodeError> {
+        self.select_cluster().map_err(|error| match error {
             RunnerError::Config(error) => NodeError::Config(error),
             error => NodeError::System(error.to_string()),
         })
@@ -180,51 +180,56 @@ impl PlaceArguments {
 
 pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
     let UpArguments { count, nodes, place, .. } = arguments;
-    let chosen = match count {
-        Some(count) => Chosen::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
-        None => place.chosen()?,
+    let selected = match count {
+        Some(count) => SelectedCluster::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
+        None => place.select_cluster()?,
     };
-    let nodes = node_ids(nodes).unwrap_or_else(|| chosen.config.nodes.iter().map(|node| node.id).collect());
+    let nodes = node_ids(nodes).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
     for node in &nodes {
-        chosen.config.node(*node)?;
+        selected.config.node(*node)?;
     }
-    let home = match arguments.home.home.as_ref().map(|named| home_addresses(&chosen.config, named)).transpose() {
-        Ok(home) => home,
-        Err(error) => {
-            eprintln!("cloud-node: {error}");
-            return Ok(if error.is_usage() { USAGE } else { FAILED });
-        }
-    };
+    let home =
+        match arguments.home.home.as_ref().map(|addresses| lan_addresses(&selected.config, addresses)).transpose() {
+            Ok(home) => home,
+            Err(error) => {
+                eprintln!("cloud-node: {error}");
+                return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
+            }
+        };
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         if arguments.in_background {
-            return run_in_background(arguments, chosen).await;
+            return run_in_background(arguments, selected).await;
         }
         // If a runner already exists, delegate to it.
-        if let Some(is_done) = ask_runner(&chosen.directory(), &Request::Start(nodes.clone())).await? {
+        if let Some(succeeded) = send_to_runner(&selected.directory(), &ControlRequest::Start(nodes.clone())).await? {
             if let Some(home) = &home {
-                if !lan::is_served(&chosen, home) {
+                if !lan::is_served(&selected, home) {
                     eprintln!(
                         "these nodes do not serve {}: stop them with `cloud-node down`, then start them with --home",
-                        in_words(home)
+                        format_addresses(home)
                     );
-                    return Ok(FAILED);
+                    return Ok(EXIT_FAILED);
                 }
-                lan::advice(&chosen, Some(home)).iter().for_each(|advice| eprintln!("{advice}"));
+                lan::startup_notice(&selected, Some(home)).iter().for_each(|notice| eprintln!("{notice}"));
             }
             print_next_commands();
-            return Ok(if is_done { 0 } else { NOT_READY });
+            return Ok(if succeeded { 0 } else { EXIT_NOT_READY });
         }
         let home = home.as_deref();
         match arguments.detach {
-            true => detach(arguments, &chosen, nodes, home).await,
-            false => run(arguments, chosen, nodes, home).await,
+            true => detach(arguments, &selected, nodes, home).await,
+            false => run_in_foreground(arguments, selected, nodes, home).await,
         }
     })
 }
 
-fn runner(arguments: &UpArguments, chosen: &Chosen, log: Log) -> Result<Arc<Runner>, RunnerError> {
-    let (program, file, data) = (std::env::current_exe()?, chosen.file.clone(), arguments.place.data.clone());
-    let home = arguments.home.flag();
+fn build_runner(
+    arguments: &UpArguments,
+    selected: &SelectedCluster,
+    log: CombinedLog,
+) -> Result<Arc<Runner>, RunnerError> {
+    let (program, file, data) = (std::env::current_exe()?, selected.file.clone(), arguments.place.data.clone());
+    let home = arguments.home.to_flag();
     let command = move |node: NodeId| {
         let mut command = Command::new(&program);
         command.arg(node.to_string()).arg("--with-parent");
@@ -236,26 +241,26 @@ fn runner(arguments: &UpArguments, chosen: &Chosen, log: Log) -> Result<Arc<Runn
         command.env_remove("CLOUD_LISTEN").env_remove("CLOUD_PEER_LISTEN").env_remove(NODE_ID);
         command
     };
-    let config = chosen.config.clone();
+    let config = selected.config.clone();
     let restarts = !arguments.no_auto_restart;
-    Ok(Arc::new(Runner::new(Plan { config, command: Box::new(command), restarts, log })?))
+    Ok(Arc::new(Runner::new(RunnerConfig { config, command: Box::new(command), restarts, log })?))
 }
 
 /// Builds a runner once the system clock is set. A machine without an RTC battery boots in 1970, before any certificate
 /// is valid.
-async fn runner_when_clock_is_set(
+async fn build_runner_when_clock_is_set(
     arguments: &UpArguments,
-    chosen: &Chosen,
-    log: &Log,
+    selected: &SelectedCluster,
+    log: &CombinedLog,
 ) -> Result<Arc<Runner>, RunnerError> {
     let mut has_warned = false;
     loop {
-        match runner(arguments, chosen, log.clone()) {
+        match build_runner(arguments, selected, log.clone()) {
             Err(RunnerError::Secrets(
-                error @ SecretsError::Certificate { fault: CertificateFault::NotYetValid, .. },
+                error @ SecretsError::Certificate { fault: CredentialsError::NotYetValid, .. },
             )) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    log.say(&format!("waits until the clock of this machine is set: {error}"));
+                    log.write_runner_line(&format!("waits until the clock of this machine is set: {error}"));
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -265,133 +270,144 @@ async fn runner_when_clock_is_set(
 }
 
 /// Runs the nodes until they are stopped, logging to the terminal.
-async fn run(
+async fn run_in_foreground(
     arguments: &UpArguments,
-    chosen: Chosen,
+    selected: SelectedCluster,
     nodes: Vec<NodeId>,
     home: Option<&[IpAddr]>,
 ) -> Result<u8, RunnerError> {
-    let log = Log::to(std::io::stderr())?;
-    let runner = runner_when_clock_is_set(arguments, &chosen, &log).await?;
-    let starting = async {
-        let (say, mut lines) = channel::<String>(64);
-        let printing = async {
+    let log = CombinedLog::new(std::io::stderr())?;
+    let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
+    let startup = async {
+        let (progress, mut lines) = channel::<String>(64);
+        let print_progress = async {
             while let Some(line) = lines.recv().await {
-                log.say(&line);
+                log.write_runner_line(&line);
             }
         };
-        let starting = async {
-            let is_success = runner.start(&nodes, &say).await;
-            drop(say);
+        let start_nodes = async {
+            let is_success = runner.start(&nodes, &progress).await;
+            drop(progress);
             is_success
         };
-        let (is_success, ()) = tokio::join!(starting, printing);
+        let (is_success, ()) = tokio::join!(start_nodes, print_progress);
         if is_success {
-            lan::advice(&chosen, home).iter().flat_map(|advice| advice.lines()).for_each(|line| log.say(line));
-            log.say("`client status` shows the cluster; Ctrl-C stops the nodes");
+            lan::startup_notice(&selected, home)
+                .iter()
+                .flat_map(|notice| notice.lines())
+                .for_each(|line| log.write_runner_line(line));
+            log.write_runner_line("`client status` shows the cluster; Ctrl-C stops the nodes");
         }
         std::future::pending().await
     };
     tokio::select! {
-        code = watch(&runner, &chosen) => code,
-        never = starting => never,
+        code = supervise(&runner, &selected) => code,
+        never = startup => never,
     }
 }
 
 /// Supervises the nodes until all have exited or a signal stops them.
-async fn watch(runner: &Arc<Runner>, chosen: &Chosen) -> Result<u8, RunnerError> {
-    let Some(control) = Control::open(&chosen.directory())? else {
-        eprintln!("cloud-node: another runner has begun in {}: ask it once more", chosen.directory().display());
-        return Ok(FAILED);
+async fn supervise(runner: &Arc<Runner>, selected: &SelectedCluster) -> Result<u8, RunnerError> {
+    let Some(control) = ControlServer::open(&selected.directory())? else {
+        eprintln!("cloud-node: another runner has begun in {}: ask it once more", selected.directory().display());
+        return Ok(EXIT_FAILED);
     };
-    let mut signals = StopSignals::listen()?;
-    let watching = runner.watch();
-    tokio::pin!(watching);
+    let mut signals = ShutdownListener::listen()?;
+    let supervision = runner.supervise();
+    tokio::pin!(supervision);
     let is_success = tokio::select! {
-        is_success = &mut watching => is_success,
+        is_success = &mut supervision => is_success,
         () = control.serve(runner.clone()) => true,
         _ = signals.next() => {
-            let (say, _lines) = channel::<String>(64);
+            let (progress, _lines) = channel::<String>(64);
             tokio::select! {
-                _ = async { tokio::join!(runner.stop(None, &say), &mut watching) } => true,
+                _ = async { tokio::join!(runner.stop(None, &progress), &mut supervision) } => true,
                 // The first signal stops the nodes gracefully. A second one drops the runner, which kills them.
                 _ = signals.next() => true,
             }
         }
     };
     // Each in-flight control request holds a reference to the runner. Allow one second for them to complete.
-    let end = now() + Duration::from_secs(1);
-    while Arc::strong_count(runner) > 1 && now() < end {
+    let deadline = now() + Duration::from_secs(1);
+    while Arc::strong_count(runner) > 1 && now() < deadline {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    Ok(if is_success { 0 } else { FAILED })
+    Ok(if is_success { 0 } else { EXIT_FAILED })
 }
 
 /// Runs as a daemon, controlled through the socket.
-async fn run_in_background(arguments: &UpArguments, chosen: Chosen) -> Result<u8, RunnerError> {
+async fn run_in_background(arguments: &UpArguments, selected: SelectedCluster) -> Result<u8, RunnerError> {
     // Start a new session so that the runner outlives the parent shell.
     rustix::process::setsid().map_err(std::io::Error::from)?;
-    let log = Log::to(BoundedFile::open(&log_path(&chosen)).map_err(|source| log_error(&chosen, source))?)?;
-    watch(&runner_when_clock_is_set(arguments, &chosen, &log).await?, &chosen).await
+    let log =
+        CombinedLog::new(RotatingFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?)?;
+    supervise(&build_runner_when_clock_is_set(arguments, &selected, &log).await?, &selected).await
 }
 
-fn log_path(chosen: &Chosen) -> PathBuf {
-    chosen.directory().join("nodes.log")
+fn log_path(selected: &SelectedCluster) -> PathBuf {
+    selected.directory().join("nodes.log")
 }
 
-fn log_error(chosen: &Chosen, source: std::io::Error) -> RunnerError {
-    RunnerError::File { path: log_path(chosen), source }
+fn log_error(selected: &SelectedCluster, source: std::io::Error) -> RunnerError {
+    RunnerError::File { path: log_path(selected), source }
 }
 
 /// Spawns a background runner and asks it to start the nodes.
 async fn detach(
     arguments: &UpArguments,
-    chosen: &Chosen,
+    selected: &SelectedCluster,
     nodes: Vec<NodeId>,
     home: Option<&[IpAddr]>,
 ) -> Result<u8, RunnerError> {
-    image_cloud_base::fs::create_directory(&chosen.directory()).map_err(|source| log_error(chosen, source))?;
-    let log =
-        File::options().create(true).append(true).open(log_path(chosen)).map_err(|source| log_error(chosen, source))?;
+    image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(log_path(selected))
+        .map_err(|source| log_error(selected, source))?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["up", "--in-background"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-    command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.flag());
-    command.args(chosen.file.iter().flat_map(|file| [Path::new("--config"), file]));
+    command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.to_flag());
+    command.args(selected.file.iter().flat_map(|file| [Path::new("--config"), file]));
     command.args(arguments.place.data.iter().flat_map(|data| [Path::new("--data"), data]));
     // Wait for the clock here so that the message appears on the terminal, not only in the log.
-    drop(runner_when_clock_is_set(arguments, chosen, &Log::to(std::io::stderr())?).await?);
+    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedLog::new(std::io::stderr())?).await?);
     let mut runner = command.spawn()?;
-    let end = now() + RUNNER_START_TIMEOUT;
-    let request = Request::Start(nodes.clone());
-    let is_done = loop {
-        if let Some(is_done) = ask_runner(&chosen.directory(), &request).await? {
-            break is_done;
+    let deadline = now() + RUNNER_START_TIMEOUT;
+    let request = ControlRequest::Start(nodes.clone());
+    let succeeded = loop {
+        if let Some(succeeded) = send_to_runner(&selected.directory(), &request).await? {
+            break succeeded;
         }
-        if now() >= end || runner.try_wait()?.is_some() {
-            let text = std::fs::read_to_string(log_path(chosen)).unwrap_or_default();
+        if now() >= deadline || runner.try_wait()?.is_some() {
+            let text = std::fs::read_to_string(log_path(selected)).unwrap_or_default();
             eprintln!("cloud-node: the runner has not begun: {}", text.lines().last().unwrap_or_default());
-            return Ok(FAILED);
+            return Ok(EXIT_FAILED);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    print_moves(chosen, &nodes).await?;
-    eprintln!("log: {}", log_path(chosen).display());
-    lan::advice(chosen, home).iter().for_each(|advice| eprintln!("{advice}"));
+    print_address_changes(selected, &nodes).await?;
+    eprintln!("log: {}", log_path(selected).display());
+    lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
     print_next_commands();
-    Ok(if is_done { 0 } else { NOT_READY })
+    Ok(if succeeded { 0 } else { EXIT_NOT_READY })
 }
 
 /// Reports each started node whose configured address differs from the one recorded by the cluster.
-async fn print_moves(chosen: &Chosen, started: &[NodeId]) -> Result<(), RunnerError> {
+async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), RunnerError> {
     let mut moved = BTreeMap::new();
-    for status in cluster_for(chosen)?.status().await.into_iter().filter_map(|report| report.result.ok()) {
+    for status in cluster_for(selected)?.status().await.into_iter().filter_map(|report| report.result.ok()) {
         for peer in status.peers.into_iter().filter(|peer| started.contains(&peer.node)) {
-            let here = chosen.config.node(peer.node)?.http.to_string();
-            moved.extend(peer.address.filter(|address| *address != here).map(|address| (peer.node, (address, here))));
+            let configured = selected.config.node(peer.node)?.http.to_string();
+            moved.extend(
+                peer.address.filter(|address| *address != configured).map(|address| (peer.node, (address, configured))),
+            );
         }
     }
-    for (node, (address, here)) in moved {
-        eprintln!("node {node} has moved: the members look for it at {address}, and learn that it is at {here} now");
+    for (node, (address, configured)) in moved {
+        eprintln!(
+            "node {node} has moved: the members look for it at {address}, and learn that it is at {configured} now"
+        );
     }
     Ok(())
 }
@@ -403,29 +419,29 @@ fn print_next_commands() {
 
 pub fn down(arguments: &DownArguments) -> Result<u8, RunnerError> {
     let nodes = node_ids(&arguments.nodes);
-    ask(&arguments.place, &Request::Stop(nodes), 0)
+    run_control_request(&arguments.place, &ControlRequest::Stop(nodes), 0)
 }
 
 pub fn restart(arguments: &RestartArguments) -> Result<u8, RunnerError> {
     let nodes = node_ids(&arguments.nodes);
     if !arguments.yes
-        && let Some(why) = majority_warning(&arguments.place.chosen()?, nodes.as_deref())?
+        && let Some(warning) = quorum_warning(&arguments.place.select_cluster()?, nodes.as_deref())?
     {
-        eprintln!("{why}");
-        return Ok(FAILED);
+        eprintln!("{warning}");
+        return Ok(EXIT_FAILED);
     }
-    ask(&arguments.place, &Request::Restart(nodes), FAILED)
+    run_control_request(&arguments.place, &ControlRequest::Restart(nodes), EXIT_FAILED)
 }
 
 /// Returns a warning if restarting one of `nodes` would break quorum because another node is down.
-fn majority_warning(chosen: &Chosen, nodes: Option<&[NodeId]>) -> Result<Option<String>, RunnerError> {
-    let all: Vec<NodeId> = chosen.config.nodes.iter().map(|node| node.id).collect();
-    let (cluster, runtime) = cluster_with_runtime(chosen)?;
+fn quorum_warning(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, RunnerError> {
+    let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
+    let (cluster, runtime) = cluster_with_runtime(selected)?;
     runtime.block_on(async {
-        for node in nodes.unwrap_or(&all) {
+        for node in nodes.unwrap_or(&all_nodes) {
             // If the cluster is unreachable, a restart cannot make things worse.
-            let Ok(left) = cluster.voters_left_without(*node).await else { continue };
-            if left.are_incomplete() && !left.are_enough() && cluster.ready_for_store(*node).await.is_ok() {
+            let Ok(remaining_voters) = cluster.remaining_voters(*node).await else { continue };
+            if remaining_voters.is_degraded() && !remaining_voters.has_quorum() && cluster.ready_for_store(*node).await.is_ok() {
                 return Ok(Some(format!(
                     "another node is away, and without node {node} there is no majority: start it first with `cloud-node up`; to restart all \
                      the same, add --yes"
@@ -438,76 +454,84 @@ fn majority_warning(chosen: &Chosen, nodes: Option<&[NodeId]>) -> Result<Option<
 
 /// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or
 /// `None` if there is no runner.
-async fn ask_runner(directory: &Path, request: &Request) -> Result<Option<bool>, RunnerError> {
-    let asked = control_socket::ask(directory, request, |line| eprintln!("{line}")).await;
-    asked.map_err(|source| RunnerError::File { path: directory.to_owned(), source })
+async fn send_to_runner(directory: &Path, request: &ControlRequest) -> Result<Option<bool>, RunnerError> {
+    let result = control_socket::send_request(directory, request, |line| eprintln!("{line}")).await;
+    result.map_err(|source| RunnerError::File { path: directory.to_owned(), source })
 }
 
-fn ask(place: &PlaceArguments, request: &Request, without_runner: u8) -> Result<u8, RunnerError> {
-    let directory = place.chosen()?.directory();
+fn run_control_request(
+    paths: &ClusterPathArguments,
+    request: &ControlRequest,
+    no_runner_exit_code: u8,
+) -> Result<u8, RunnerError> {
+    let directory = paths.select_cluster()?.directory();
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        match ask_runner(&directory, request).await? {
-            Some(is_done) => {
-                if *request == Request::Stop(None) {
-                    control_socket::ended(&directory).await;
+        match send_to_runner(&directory, request).await? {
+            Some(succeeded) => {
+                if *request == ControlRequest::Stop(None) {
+                    control_socket::wait_for_exit(&directory).await;
                 }
-                Ok(if is_done { 0 } else { FAILED })
+                Ok(if succeeded { 0 } else { EXIT_FAILED })
             }
             None => {
                 eprintln!("no node runs here that `cloud-node up` started: that starts them; one in a terminal of its own ends with Ctrl-C");
-                Ok(without_runner)
+                Ok(no_runner_exit_code)
             }
         }
     })
 }
 
 /// Creates a runtime and a client for the local nodes.
-fn cluster_with_runtime(chosen: &Chosen) -> Result<(Cluster, runtime::Runtime), RunnerError> {
+fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), RunnerError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    let entered = runtime.enter();
-    let cluster = cluster_for(chosen)?;
-    drop(entered);
+    let guard = runtime.enter();
+    let cluster = cluster_for(selected)?;
+    drop(guard);
     Ok((cluster, runtime))
 }
 
 /// Creates a client for the local nodes on the current runtime.
-fn cluster_for(chosen: &Chosen) -> Result<Cluster, RunnerError> {
-    let credentials = ClientCredentials::found(&chosen.config, None, None)?;
-    let settings = ClientSettings::new(NodeAddress::configured(&chosen.config), rand::random());
+fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, RunnerError> {
+    let credentials = ClientCredentials::load(&selected.config, None, None)?;
+    let settings = ClientSettings::new(NodeAddress::from_config(&selected.config), rand::random());
     Ok(Cluster::new(ClientSettings { credentials, ..settings })?)
 }
 
 pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
-    let mut chosen = arguments.place.chosen()?;
-    chosen.config.secrets = arguments.secrets.clone().or(chosen.config.secrets);
-    let config = &chosen.config;
+    let mut selected = arguments.place.select_cluster()?;
+    selected.config.secrets = arguments.secrets.clone().or(selected.config.secrets);
+    let config = &selected.config;
     let nodes = match arguments.node {
-        Which::Node(node) => vec![config.node(node)?.id],
-        Which::All => config.nodes.iter().map(|node| node.id).collect(),
+        NodeSelector::Node(node) => vec![config.node(node)?.id],
+        NodeSelector::All => config.nodes.iter().map(|node| node.id).collect(),
     };
-    let (cluster, runtime) = cluster_with_runtime(&chosen)?;
+    let (cluster, runtime) = cluster_with_runtime(&selected)?;
     runtime.block_on(async {
         let mut processes = BTreeMap::new();
-        let note = |line: &str| {
-            let words = line.trim_start_matches("node ").split_once("  ");
-            processes.extend(words.and_then(|(node, state)| Some((node.parse::<NodeId>().ok()?, state.to_owned()))));
+        let record_state = |line: &str| {
+            let fields = line.trim_start_matches("node ").split_once("  ");
+            processes.extend(fields.and_then(|(node, state)| Some((node.parse::<NodeId>().ok()?, state.to_owned()))));
         };
-        let end = now() + arguments.wait.unwrap_or_default();
-        while now() < end
+        let deadline = now() + arguments.wait.unwrap_or_default();
+        while now() < deadline
             && join_all(nodes.iter().map(|node| cluster.ready_for_store(*node))).await.iter().any(Result::is_err)
         {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
         // Best effort: without a runner, there is no process state to show.
-        let _ = timeout(Duration::from_secs(1), control_socket::ask(&chosen.directory(), &Request::Status, note)).await;
-        let (mut missing, mut is_one_unreachable) = (Vec::new(), false);
+        let _ = timeout(
+            Duration::from_secs(1),
+            control_socket::send_request(&selected.directory(), &ControlRequest::Status, record_state),
+        )
+        .await;
+        let (mut not_ready, mut any_unreachable) = (Vec::new(), false);
         for node in nodes {
             let state = match (cluster.ready_for_store(node).await, processes.get(&node)) {
                 (Ok(()), Some(process)) if process.starts_with("ready") => process.clone(),
                 (Ok(()), _) => "ready".to_owned(),
                 (Err(error), process) => {
-                    missing.push(node);
-                    is_one_unreachable |=
+                    not_ready.push(node);
+                    any_unreachable |=
                         matches!(error, ClientError::Exchange { source: AttemptError::Connection(_), .. });
                     // Ignore the runner's "ready": it describes only the process, and the node itself is not ready.
                     let process = process.filter(|process| !process.starts_with("ready"));
@@ -520,17 +544,18 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
             // Ignore a broken pipe.
             let _ = writeln!(std::io::stdout(), "node {node}  {state}");
         }
-        if missing.is_empty() {
+        if not_ready.is_empty() {
             return Ok(0);
         }
         // Only a coordinator can admit nodes, so there is nothing to suggest without one.
-        let overview = Some(Overview::of(&cluster.status().await)).filter(|overview| overview.coordinator.is_some());
-        let advice = missing.into_iter().filter_map(|node| overview.as_ref()?.advice_for(node));
+        let overview =
+            Some(Overview::from_reports(&cluster.status().await)).filter(|overview| overview.coordinator.is_some());
+        let advice = not_ready.into_iter().filter_map(|node| overview.as_ref()?.advice_for(node));
         advice.for_each(|advice| eprintln!("{advice}"));
         // `cloud-node up` does not start nodes that use a secrets bundle.
-        if is_one_unreachable && config.secrets.is_none() {
+        if any_unreachable && config.secrets.is_none() {
             eprintln!("`cloud-node up` starts the nodes");
         }
-        Ok(NOT_READY)
+        Ok(EXIT_NOT_READY)
     })
 }

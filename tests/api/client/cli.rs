@@ -5,17 +5,17 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets;
-use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_base::protocol::job::{Label, SealFormat};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::time::now;
-use image_cloud_image::{ClusterId, ClusterKey, DataKey, ImageNonce, Limits, Scratch, SealKeys};
+use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, Limits, SealKeys};
 use serde_json::json;
 use testkit::wait::eventually;
 
-use super::fake_node::{Announcing, FakeNode, Uploading, finished};
+use super::fake_node::{AnnounceBehavior, FakeNode, UploadBehavior, fake_output};
 
 /// Returns a `client` command that runs in `directory` against the given nodes.
-pub fn client(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Command {
+pub fn client_command(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_client"));
     let urls: Vec<&str> = nodes.iter().map(|node| node.url.as_str()).collect();
     command.current_dir(directory).args(arguments).env("CLOUD_NODES", urls.join(",")).env_remove("RUST_LOG");
@@ -24,13 +24,13 @@ pub fn client(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Comm
 }
 
 fn run(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = client(directory, nodes, arguments).output().unwrap();
+    let Output { status, stdout, stderr } = client_command(directory, nodes, arguments).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (status.code().unwrap(), text(stdout), text(stderr))
 }
 
 #[test]
-fn the_seeds_form_sends_its_requests_and_names_the_directory() {
+fn positional_form_sends_requests_and_prints_output_directory() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     let (code, stdout, stderr) = run(directory.path(), &[&node], &["1", "5"]);
@@ -41,48 +41,52 @@ fn the_seeds_form_sends_its_requests_and_names_the_directory() {
     assert!(lines[5].contains("5 of 5 answered") && lines[5].ends_with("results in results/client-1"), "{stdout}");
     let results = std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count();
     assert_eq!(results, 5);
-    let ids: std::collections::BTreeSet<_> = node.seen().uploads.iter().map(|upload| upload.0).collect();
+    let ids: std::collections::BTreeSet<_> = node.received().uploads.iter().map(|upload| upload.0).collect();
     assert_eq!(ids.len(), 5);
-    let before = node.seen().uploads.len();
+    let before = node.received().uploads.len();
     // The second run uses new request IDs, so no response is served from a cache. It overwrites the results.
     assert_eq!(run(directory.path(), &[&node], &["1", "5"]).0, 0);
-    assert!(node.seen().uploads.iter().skip(before).all(|upload| !ids.contains(&upload.0)));
+    assert!(node.received().uploads.iter().skip(before).all(|upload| !ids.contains(&upload.0)));
 }
 
 /// At 80 columns, no example wraps and no line exceeds the terminal width.
 #[test]
-fn the_help_of_every_command_fits_its_terminal() {
+fn help_fits_terminal_width() {
     let help = |command: &str, columns: &str| {
         let (name, subcommands) = command.split_once(' ').unwrap_or((command, ""));
-        let program = match name {
+        let binary = match name {
             "client" => env!("CARGO_BIN_EXE_client"),
             "demo" => env!("CARGO_BIN_EXE_demo"),
             _ => env!("CARGO_BIN_EXE_cloud-node"),
         };
-        let mut program = Command::new(program);
-        let output = program.args(subcommands.split_whitespace()).arg("--help").env("COLUMNS", columns).output();
+        let mut process = Command::new(binary);
+        let output = process.args(subcommands.split_whitespace()).arg("--help").env("COLUMNS", columns).output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
     let mut commands = vec!["client".to_owned(), "cloud-node".to_owned(), "demo".to_owned()];
-    let mut seen = 0;
+    let mut command_count = 0;
     while let Some(command) = commands.pop() {
         let (narrow, wide) = (help(&command, "80"), help(&command, "1000"));
-        let first = |text: &str| text.split("\n\n").next().unwrap().to_owned();
-        assert!(!wide.starts_with("Examples:") || first(&narrow) == first(&wide), "{command}: {}", first(&narrow));
+        let first_paragraph = |text: &str| text.split("\n\n").next().unwrap().to_owned();
+        assert!(
+            !wide.starts_with("Examples:") || first_paragraph(&narrow) == first_paragraph(&wide),
+            "{command}: {}",
+            first_paragraph(&narrow)
+        );
         let too_wide = narrow.lines().find(|line| line.chars().count() > 80);
         assert_eq!(too_wide, None, "{command}");
-        seen += 1;
+        command_count += 1;
         let listed = wide.lines().filter_map(|line| line.strip_prefix("  ")?.split_once("  "));
         let names =
             listed.map(|(name, _)| name).filter(|name| name.starts_with(|first: char| first.is_ascii_lowercase()));
-        let own = |name: &&str| !name.contains(' ') && *name != "help" && !command.starts_with(name);
-        commands.extend(names.filter(own).map(|name| format!("{command} {name}")));
+        let is_subcommand = |name: &&str| !name.contains(' ') && *name != "help" && !command.starts_with(name);
+        commands.extend(names.filter(is_subcommand).map(|name| format!("{command} {name}")));
     }
-    assert!(seen > 60, "{seen}");
+    assert!(command_count > 60, "{command_count}");
 }
 
 #[test]
-fn encrypt_numbers_its_default_name_and_overwrites_only_when_asked() {
+fn encrypt_numbers_default_output_and_requires_force_to_overwrite() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     std::fs::write(directory.path().join("cat.jpg"), b"meow").unwrap();
@@ -90,50 +94,53 @@ fn encrypt_numbers_its_default_name_and_overwrites_only_when_asked() {
     let (code, stdout, stderr) = run(directory.path(), &[&node], &encrypt);
     assert_eq!((code, stdout.as_str()), (0, ""), "{stderr}");
     let output = directory.path().join("encrypted_lsb_image.png");
-    assert_eq!(std::fs::read(&output).unwrap(), finished(b"meow"));
+    assert_eq!(std::fs::read(&output).unwrap(), fake_output(b"meow"));
 
     let (code, _, stderr) = run(directory.path(), &[&node], &encrypt);
     assert!(code == 0 && stderr.contains("encrypted_lsb_image-2.png"), "{stderr}");
-    let named = [&encrypt[..], &["-o", "encrypted_lsb_image.png"]].concat();
-    let before = node.seen().uploads.len();
-    let (code, _, stderr) = run(directory.path(), &[&node], &named);
+    let with_output = [&encrypt[..], &["-o", "encrypted_lsb_image.png"]].concat();
+    let before = node.received().uploads.len();
+    let (code, _, stderr) = run(directory.path(), &[&node], &with_output);
     assert_eq!(code, 1);
     assert!(stderr.contains("encrypted_lsb_image.png exists") && stderr.contains("--force"), "{stderr}");
-    assert_eq!(node.seen().uploads.len(), before, "refused before any work is done");
-    assert_eq!(run(directory.path(), &[&node], &[&named[..], &["--force"]].concat()).0, 0);
+    assert_eq!(node.received().uploads.len(), before, "the command must fail before uploading");
+    assert_eq!(run(directory.path(), &[&node], &[&with_output[..], &["--force"]].concat()).0, 0);
     let (code, _, stderr) = run(directory.path(), &[&node], &[&encrypt[..], &["-o", "json"]].concat());
     assert!(code == 2 && stderr.contains("./json") && !directory.path().join("json").exists(), "{stderr}");
 
     let (code, stdout, _) =
         run(directory.path(), &[&node], &["label", "cat.jpg", "--to", "a,b", "--quota", "2", "-o", "-"]);
-    assert_eq!((code, stdout.as_bytes()), (0, &*finished(b"meow")));
+    assert_eq!((code, stdout.as_bytes()), (0, &*fake_output(b"meow")));
 }
 
 #[test]
-fn each_kind_of_error_is_one_line_with_its_exit_code() {
+fn each_error_kind_has_a_message_and_exit_code() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("cat.jpg"), b"meow").unwrap();
     let node = FakeNode::start(1);
-    let refuse = |code| {
+    let reject_uploads = |code| {
         let problem = Problem::new(code, "refused by the test");
         // Reject several uploads, because the client retries if the first response is slow.
-        node.set(|script| script.uploads = vec![Uploading::Refuse(Box::new(problem)); 9].into());
+        node.configure(|script| script.uploads = vec![UploadBehavior::Reject(Box::new(problem)); 9].into());
     };
-    let check = |arguments: &[&str], expected: i32, part: &str| {
+    let check = |arguments: &[&str], expected: i32, fragment: &str| {
         let (code, stdout, stderr) = run(directory.path(), &[&node], arguments);
         assert_eq!(code, expected, "{arguments:?}: {stderr}");
-        assert!(stderr.contains(part) && stderr.lines().count() == 1 && stdout.is_empty(), "{arguments:?}: {stderr}");
+        assert!(
+            stderr.contains(fragment) && stderr.lines().count() == 1 && stdout.is_empty(),
+            "{arguments:?}: {stderr}"
+        );
     };
     let encrypt = ["encrypt", "--input", "cat.jpg"];
     check(&["encrypt", "--input", "dog.jpg"], 3, "dog.jpg");
     check(&["status", "--config", "no.toml", "--nodes", "x y"], 2, "x y");
     check(&["fail", "9", "--for", "1s"], 3, "node 9");
     check(&["fail", "coordinator", "--for", "1s"], 4, "no confirmed coordinator");
-    refuse(ProblemCode::BadImage);
+    reject_uploads(ProblemCode::BadImage);
     check(&encrypt, 6, "refused by the test");
-    refuse(ProblemCode::TooLarge);
+    reject_uploads(ProblemCode::TooLarge);
     check(&encrypt, 1, "refused by the test");
-    refuse(ProblemCode::Forbidden);
+    reject_uploads(ProblemCode::Forbidden);
     check(&encrypt, 5, "refused by the test");
     check(&["label", "cat.jpg", "--to", "a,,b", "--quota", "1"], 2, "user name");
     check(&["decrypt", "cat.jpg", "--cluster-key", "no.key"], 3, "no.key");
@@ -142,7 +149,7 @@ fn each_kind_of_error_is_one_line_with_its_exit_code() {
 
 /// With `-o json`, errors are written to stderr as JSON with a stable code.
 #[test]
-fn with_json_an_error_is_one_line_of_json() {
+fn json_mode_prints_errors_as_one_json_line() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     let check = |arguments: &[&str], expected: serde_json::Value| {
@@ -154,23 +161,23 @@ fn with_json_an_error_is_one_line_of_json() {
             assert_eq!(&error["error"][key], value, "{arguments:?}: {stderr}");
         }
     };
-    let refuse = |problem| {
-        node.set(|script| script.store_refuses = Some(problem));
+    let reject_kv_requests = |problem| {
+        node.configure(|script| script.store_error = Some(problem));
     };
     let id = "07".repeat(16);
     let add = ["incr", "views", "--request-id", &id, "-o", "json"];
 
-    refuse(Problem { retry_after_ms: Some(50), ..Problem::new(ProblemCode::NoQuorum, "no quorum") });
+    reject_kv_requests(Problem { retry_after_ms: Some(50), ..Problem::new(ProblemCode::NoQuorum, "no quorum") });
     let no_quorum = json!({"code": "no_quorum", "exit_code": 4, "retryable": true, "retry_after_ms": 50});
     check(&["get", "color", "--timeout", "300ms", "-o", "json"], no_quorum);
-    refuse(Problem::new(ProblemCode::OutcomeUnknown, "it may be done later"));
+    reject_kv_requests(Problem::new(ProblemCode::OutcomeUnknown, "it may be done later"));
     check(
         &[&add[..], &["--timeout", "300ms"]].concat(),
         json!({"code": "outcome_unknown", "exit_code": 4, "retryable": false, "request_id": id}),
     );
-    refuse(Problem::new(ProblemCode::Conflict, "views is no number"));
+    reject_kv_requests(Problem::new(ProblemCode::Conflict, "views is no number"));
     check(&add, json!({"code": "conflict", "exit_code": 1, "retryable": false, "request_id": null}));
-    refuse(Problem::new(ProblemCode::NotFound, "no such key"));
+    reject_kv_requests(Problem::new(ProblemCode::NotFound, "no such key"));
     check(&["get", "color", "-o", "json"], json!({"code": "not_found", "exit_code": 3, "retryable": false}));
     check(&["leader", "-o", "json"], json!({"code": "unavailable", "exit_code": 4, "retryable": true}));
     check(&["fail", "9", "--for", "1s", "-o", "json"], json!({"code": "not_found", "exit_code": 3}));
@@ -179,64 +186,64 @@ fn with_json_an_error_is_one_line_of_json() {
 }
 
 #[test]
-fn a_key_that_expires_says_when_wherever_it_is_shown() {
+fn key_expiry_is_shown_by_list_and_get() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
-    let show = |arguments: &[&str]| run(directory.path(), &[&node], arguments).1;
-    let json_of = |arguments: &[&str]| serde_json::from_str::<serde_json::Value>(&show(arguments)).unwrap();
-    let (listed, got) = (json_of(&["list", "-o", "json"]), json_of(&["get", "session", "-o", "json"]));
+    let stdout_of = |arguments: &[&str]| run(directory.path(), &[&node], arguments).1;
+    let run_json = |arguments: &[&str]| serde_json::from_str::<serde_json::Value>(&stdout_of(arguments)).unwrap();
+    let (listed, fetched) = (run_json(&["list", "-o", "json"]), run_json(&["get", "session", "-o", "json"]));
     assert_eq!(listed[0]["expires_unix_ms"], 1_924_991_999_000_u64);
     for (name, value) in listed[0].as_object().unwrap() {
-        assert_eq!(&got[name], value, "{name}");
+        assert_eq!(&fetched[name], value, "{name}");
     }
-    let table = show(&["list"]);
+    let table = stdout_of(&["list"]);
     assert!(table.contains("EXPIRES") && table.contains("2030-12-31 23:59:59"), "{table}");
 }
 
 #[test]
-fn commands_to_nodes_answer_as_json_too() {
+fn fault_commands_support_json_output() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3].map(FakeNode::start);
-    let json_of = |line: &str| {
+    let run_json = |line: &str| {
         let arguments: Vec<&str> = line.split(' ').chain(["-o", "json"]).collect();
         let (code, stdout, stderr) = run(directory.path(), &nodes.each_ref(), &arguments);
         assert_eq!((code, stderr.as_str()), (0, ""), "{line}");
         serde_json::from_str::<serde_json::Value>(&stdout).unwrap()
     };
-    assert_eq!(json_of("fail 2 --for 5s"), json!({"node": 2, "duration_ms": 5000}));
-    let cut = json_of("partition 1,2/3");
-    let faults = |node: usize| cut["nodes"][node - 1]["faults"].as_array().unwrap();
+    assert_eq!(run_json("fail 2 --for 5s"), json!({"node": 2, "duration_ms": 5000}));
+    let partition = run_json("partition 1,2/3");
+    let faults = |node: usize| partition["nodes"][node - 1]["faults"].as_array().unwrap();
     assert_eq!([1, 2, 3].map(|node| faults(node).len()), [1, 1, 2]);
     assert_eq!((&faults(1)[0]["peer"], &faults(1)[0]["cut_out"]), (&json!(3), &json!(true)));
-    assert_eq!(json_of("slow 1/2 --delay 50ms")["nodes"][0]["faults"][0]["delay_ms"], 50);
+    assert_eq!(run_json("slow 1/2 --delay 50ms")["nodes"][0]["faults"][0]["delay_ms"], 50);
     let healed = [1, 2, 3].map(|node| json!({"node": node, "faults": []}));
-    assert_eq!(json_of("heal"), json!({"nodes": healed}));
+    assert_eq!(run_json("heal"), json!({"nodes": healed}));
 }
 
 /// `client hash` reports a lagging or unresponsive node instead of waiting for it.
 #[test]
-fn hash_names_who_is_cut_off_instead_of_waiting() {
+fn hash_reports_partitioned_node_without_waiting() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3].map(FakeNode::start);
     let hash = || run(directory.path(), &nodes.each_ref(), &["hash", "--timeout", "60s"]);
-    nodes[2].set(|script| (script.applied, script.without_quorum_ms) = (7, Some(3000)));
+    nodes[2].configure(|script| (script.applied, script.without_quorum_ms) = (7, Some(3000)));
     let start = now();
     let (code, table, stderr) = hash();
-    assert!(now().since(start) < Duration::from_secs(30), "it waited");
+    assert!(now().since(start) < Duration::from_secs(30), "the command waited for the partitioned node");
     assert_eq!(code, 4, "{table}{stderr}");
-    let behind = format!("{} has applied 7 of 10 entries (no quorum for 3.0 s)", nodes[2].url);
-    assert!(stderr.contains(&behind), "{stderr}");
+    let lag_message = format!("{} has applied 7 of 10 entries (no quorum for 3.0 s)", nodes[2].url);
+    assert!(stderr.contains(&lag_message), "{stderr}");
 
-    nodes[2].set(|script| script.announcing = Announcing::Hang);
-    let before = nodes[2].seen().hashes;
+    nodes[2].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    let before = nodes[2].received().hash_calls;
     let (code, table, stderr) = hash();
     assert_eq!(code, 0, "{table}{stderr}");
     assert!(table.contains("no answer within 1000 ms") && table.contains("equal, 2 of 3 nodes answer"), "{table}");
-    assert_eq!(nodes[2].seen().hashes, before, "once is enough to know that it is silent");
+    assert_eq!(nodes[2].received().hash_calls, before, "an unresponsive node must not be queried again");
 }
 
 #[test]
-fn a_cluster_that_is_not_there_is_unavailable_at_once_with_advice() {
+fn unreachable_cluster_fails_fast_with_hint() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("cat.jpg"), b"meow").unwrap();
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
@@ -255,44 +262,48 @@ fn a_cluster_that_is_not_there_is_unavailable_at_once_with_advice() {
 fn status_shows_all_nodes_as_a_table_and_as_json() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3].map(FakeNode::start);
-    nodes[0].set(|script| script.coordinator = Some((4, 2)));
-    nodes[2].set(|script| script.announcing = Announcing::Hang);
-    let all = [&nodes[0], &nodes[1], &nodes[2]];
-    let (code, table, _) = run(directory.path(), &all, &["status"]);
+    nodes[0].configure(|script| script.coordinator = Some((4, 2)));
+    nodes[2].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    let node_refs = [&nodes[0], &nodes[1], &nodes[2]];
+    let (code, table, _) = run(directory.path(), &node_refs, &["status"]);
     assert_eq!(code, 0);
-    for part in ["coordinator: node 2 since term 4", "[COORDINATOR]", "no answer", "1.2 s ago"] {
-        assert!(table.contains(part), "{part} in\n{table}");
+    for fragment in ["coordinator: node 2 since term 4", "[COORDINATOR]", "no answer", "1.2 s ago"] {
+        assert!(table.contains(fragment), "{fragment} is missing from\n{table}");
     }
-    let (_, json, _) = run(directory.path(), &all, &["status", "-o", "json"]);
+    let (_, json, _) = run(directory.path(), &node_refs, &["status", "-o", "json"]);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json["coordinator"]["node"], 2);
-    assert_eq!(json["nodes"].as_array().unwrap().len(), 4, "the silent address, and node 3 by hearsay: {json}");
+    assert_eq!(
+        json["nodes"].as_array().unwrap().len(),
+        4,
+        "expected extra rows for the unresponsive address and for node 3 as reported by its peers: {json}"
+    );
 }
 
 #[test]
-fn an_interrupt_keeps_what_was_done_and_exits_with_130() {
+fn interrupt_keeps_completed_results_and_exits_with_130() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     // The client retries slow requests, so many uploads must hang.
-    let uploads = [Uploading::Ok, Uploading::Ok].into_iter().chain(vec![Uploading::Hang; 99]);
-    node.set(|script| script.uploads = uploads.collect());
-    let child = client(directory.path(), &[&node], &["1", "5"]).stdout(Stdio::piped()).spawn().unwrap();
-    eventually("a request hangs", || (node.seen().uploads.len() >= 3).then_some(()));
+    let uploads = [UploadBehavior::Ok, UploadBehavior::Ok].into_iter().chain(vec![UploadBehavior::Hang; 99]);
+    node.configure(|script| script.uploads = uploads.collect());
+    let child = client_command(directory.path(), &[&node], &["1", "5"]).stdout(Stdio::piped()).spawn().unwrap();
+    eventually("a request hangs", || (node.received().uploads.len() >= 3).then_some(()));
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(130));
-    let told = String::from_utf8(output.stdout).unwrap().lines().count();
-    assert!((1..3).contains(&told), "{told}");
-    assert_eq!(std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count(), told);
+    let completed = String::from_utf8(output.stdout).unwrap().lines().count();
+    assert!((1..3).contains(&completed), "{completed}");
+    assert_eq!(std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count(), completed);
 }
 
 #[test]
-fn what_is_sealed_opens_here_with_the_key_and_tells_a_stranger_only_its_public_part() {
+fn decrypt_requires_cluster_key_and_inspect_shows_only_public_fields() {
     let directory = tempfile::tempdir().unwrap();
-    let at = |name: &str| directory.path().join(name);
-    let key = secrets::of_one_machine(&at("cluster"), image_cloud_base::id::NodeId(1)).unwrap().cluster_key;
-    let original = picture();
+    let path = |name: &str| directory.path().join(name);
+    let key = secrets::load_or_create(&path("cluster"), image_cloud_base::id::NodeId(1)).unwrap().cluster_key;
+    let original = small_png();
     let keys = SealKeys {
         cluster_key: ClusterKey::new(key.0),
         cluster_id: ClusterId([1; 32]),
@@ -300,13 +311,17 @@ fn what_is_sealed_opens_here_with_the_key_and_tells_a_stranger_only_its_public_p
         data_key: DataKey([3; 32]),
     };
     let sealed = image_cloud_image::encrypt_image(&original, "cat.png", &keys, &Limits::default()).unwrap();
-    std::fs::write(at("sealed.png"), &sealed).unwrap();
+    std::fs::write(path("sealed.png"), &sealed).unwrap();
 
     let decrypt = ["decrypt", "sealed.png", "--cluster-key", "cluster/cluster.key"];
     assert_eq!(run(directory.path(), &[], &decrypt).0, 0);
-    assert_eq!(std::fs::read(at("decrypted_cat.png")).unwrap(), original, "bit for bit");
+    assert_eq!(
+        std::fs::read(path("decrypted_cat.png")).unwrap(),
+        original,
+        "the output must match the original exactly"
+    );
     assert_eq!(run(directory.path(), &[], &decrypt).0, 0);
-    assert_eq!(std::fs::read(at("decrypted_cat-2.png")).unwrap(), original, "not twice into the same file");
+    assert_eq!(std::fs::read(path("decrypted_cat-2.png")).unwrap(), original, "a second run must write a new file");
 
     let (code, json, _) = run(directory.path(), &[], &["inspect", "sealed.png", "-o", "json"]);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -314,35 +329,35 @@ fn what_is_sealed_opens_here_with_the_key_and_tells_a_stranger_only_its_public_p
     let (_, table, _) = run(directory.path(), &[], &["inspect", "sealed.png"]);
     assert!(table.contains("payload bytes") && !table.contains("cat.png"), "{table}");
 
-    let other_key = secrets::of_one_machine(&at("other"), image_cloud_base::id::NodeId(1)).unwrap().cluster_key;
+    let other_key = secrets::load_or_create(&path("other"), image_cloud_base::id::NodeId(1)).unwrap().cluster_key;
     assert_ne!(other_key, key);
-    let exit_of = |arguments: &[&str]| run(directory.path(), &[], arguments).0;
-    assert_eq!(exit_of(&["decrypt", "sealed.png", "--cluster-key", "other/cluster.key"]), 5);
-    std::fs::write(at("original.png"), &original).unwrap();
-    assert_eq!(exit_of(&["inspect", "original.png"]), 3);
+    let exit_code = |arguments: &[&str]| run(directory.path(), &[], arguments).0;
+    assert_eq!(exit_code(&["decrypt", "sealed.png", "--cluster-key", "other/cluster.key"]), 5);
+    std::fs::write(path("original.png"), &original).unwrap();
+    assert_eq!(exit_code(&["inspect", "original.png"]), 3);
     let recompressed = image::load_from_memory(&sealed).unwrap().into_rgb8();
-    recompressed.save_with_format(at("chat.jpg"), image::ImageFormat::Jpeg).unwrap();
+    recompressed.save_with_format(path("chat.jpg"), image::ImageFormat::Jpeg).unwrap();
     let (code, _, error) = run(directory.path(), &[], &["inspect", "chat.jpg"]);
     assert_eq!(code, 6, "{error}");
     assert!(
         error.contains("this copy was changed on its way") && error.contains("ask for the original file"),
         "{error}"
     );
-    std::fs::write(at("text.png"), b"no picture").unwrap();
-    assert_eq!(exit_of(&["inspect", "text.png"]), 6);
-    std::fs::write(at("torn.png"), &sealed[..sealed.len() / 2]).unwrap();
-    assert_eq!(exit_of(&["decrypt", "torn.png", "--cluster-key", "cluster/cluster.key"]), 6);
+    std::fs::write(path("text.png"), b"no picture").unwrap();
+    assert_eq!(exit_code(&["inspect", "text.png"]), 6);
+    std::fs::write(path("torn.png"), &sealed[..sealed.len() / 2]).unwrap();
+    assert_eq!(exit_code(&["decrypt", "torn.png", "--cluster-key", "cluster/cluster.key"]), 6);
 }
 
 #[test]
-fn a_label_is_read_back_as_its_json() {
+fn read_label_prints_json() {
     let directory = tempfile::tempdir().unwrap();
     let label = Label { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
     let limits = Limits::default();
-    let (form, mut scratch) = (SealForm::Compact, Scratch::new(0));
-    let labelled = image_cloud_image::label(&picture(), &label, &limits, form, &mut scratch).unwrap();
-    std::fs::write(directory.path().join("labelled.png"), labelled).unwrap();
-    std::fs::write(directory.path().join("plain.png"), picture()).unwrap();
+    let (form, mut scratch) = (SealFormat::Compact, BufferPool::new(0));
+    let labeled = image_cloud_image::label(&small_png(), &label, &limits, form, &mut scratch).unwrap();
+    std::fs::write(directory.path().join("labelled.png"), labeled).unwrap();
+    std::fs::write(directory.path().join("plain.png"), small_png()).unwrap();
     let (code, stdout, _) = run(directory.path(), &[], &["read-label", "labelled.png"]);
     assert_eq!((code, stdout.as_str()), (0, "{\"usernames\":[\"alice\",\"bob\"],\"quota\":5}\n"));
     assert_eq!(run(directory.path(), &[], &["read-label", "plain.png"]).0, 3);
@@ -353,7 +368,7 @@ fn a_label_is_read_back_as_its_json() {
 }
 
 /// Returns a 64 × 64 PNG.
-fn picture() -> Vec<u8> {
+fn small_png() -> Vec<u8> {
     let mut file = std::io::Cursor::new(Vec::new());
     let pixels = image::RgbImage::from_fn(64, 64, |x, y| image::Rgb([x as u8, y as u8, 7]));
     pixels.write_to(&mut file, image::ImageFormat::Png).unwrap();

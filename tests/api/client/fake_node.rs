@@ -9,75 +9,75 @@ use std::time::Duration;
 use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use image_cloud_base::id::{Incarnation, Load, LogPosition, NodeId, RequestId, Term};
-use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::{Event, EventKind};
 use image_cloud_base::protocol::job::{Announcement, EncryptionResponse, route};
-use image_cloud_base::protocol::kv::{Item, Listed, StateHash, route as kv_route};
-use image_cloud_base::protocol::ledger::{KeyValue, Stamp};
+use image_cloud_base::protocol::kv::{KvItem, ListResponse, StateHash, route as kv_route};
+use image_cloud_base::protocol::ledger::{KeyValue, LedgerTime};
 use image_cloud_base::protocol::problem::Problem;
 use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, PeerStatus, RaftRole, Resources};
+use image_cloud_base::protocol::status::{Leadership, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole};
 use image_cloud_client::NodeAddress;
 
 /// How the node responds to job announcements.
 #[derive(Clone, Debug)]
-pub enum Announcing {
-    Answer,
-    AnswerAfter(Duration),
+pub enum AnnounceBehavior {
+    Respond,
+    RespondAfter(Duration),
     Hang,
-    WrongJson,
+    InvalidJson,
 }
 
 /// How the node responds to one upload.
 #[derive(Clone, Debug)]
-pub enum Uploading {
+pub enum UploadBehavior {
     Ok,
     OkAfter(Duration),
-    Refuse(Box<Problem>),
+    Reject(Box<Problem>),
     Hang,
-    Endless,
+    EndlessBody,
     Status(u16),
 }
 
 /// The node's scripted behavior and the requests that it has received.
 #[derive(Clone, Debug)]
-pub struct Script {
+pub struct NodeScript {
     pub state: NodeState,
     pub load: f64,
     pub coordinator: Option<(u64, u16)>,
     pub placement: Option<u16>,
-    pub announcing: Announcing,
+    pub announce_behavior: AnnounceBehavior,
     /// Responses to upcoming uploads. Defaults to `Ok` once the queue is empty.
-    pub uploads: VecDeque<Uploading>,
+    pub uploads: VecDeque<UploadBehavior>,
     /// If set, the key-value store returns this error instead of its key.
-    pub store_refuses: Option<Problem>,
+    pub store_error: Option<Problem>,
     /// The applied entry count reported with the state hash.
     pub applied: u64,
     pub without_quorum_ms: Option<u64>,
-    pub seen: Seen,
+    pub received: RequestLog,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
-    pub posts: usize,
+pub struct RequestLog {
+    pub announce_calls: usize,
     pub announced: Vec<RequestId>,
     /// The request ID, query string and body size of each upload.
     pub uploads: Vec<(RequestId, String, usize)>,
-    pub failed_for: Vec<u64>,
-    pub hashes: usize,
+    pub fail_durations_ms: Vec<u64>,
+    pub hash_calls: usize,
 }
 
 pub struct FakeNode {
     pub id: NodeId,
     pub url: String,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Mutex<NodeScript>>,
     handle: ServerHandle,
     thread: Option<JoinHandle<()>>,
 }
 
-struct Inside {
+struct HandlerState {
     id: NodeId,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Mutex<NodeScript>>,
 }
 
 impl FakeNode {
@@ -87,39 +87,39 @@ impl FakeNode {
 
     pub fn start_on(id: u16, listener: TcpListener) -> FakeNode {
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let script = Arc::new(Mutex::new(Script {
+        let script = Arc::new(Mutex::new(NodeScript {
             state: NodeState::Active,
             load: 0.0,
             coordinator: None,
             placement: None,
-            announcing: Announcing::Answer,
+            announce_behavior: AnnounceBehavior::Respond,
             uploads: VecDeque::new(),
-            store_refuses: None,
+            store_error: None,
             applied: 10,
             without_quorum_ms: None,
-            seen: Seen::default(),
+            received: RequestLog::default(),
         }));
         let id = NodeId(id);
-        let inside = web::Data::new(Inside { id, script: script.clone() });
+        let state = web::Data::new(HandlerState { id, script: script.clone() });
         let (sender, receiver) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let server = move || {
+            let app = move || {
                 App::new()
-                    .app_data(inside.clone())
+                    .app_data(state.clone())
                     .app_data(web::PayloadConfig::new(64 << 20))
-                    .route(route::ANNOUNCEMENTS, web::post().to(announcements))
-                    .route(route::SEAL, web::post().to(upload))
-                    .route(route::LABEL, web::post().to(upload))
-                    .route(route::STATUS, web::get().to(status))
-                    .route(route::EVENTS, web::get().to(events))
-                    .route(route::FAIL, web::post().to(fail))
+                    .route(route::ANNOUNCEMENTS, web::post().to(handle_announcements))
+                    .route(route::SEAL, web::post().to(handle_upload))
+                    .route(route::LABEL, web::post().to(handle_upload))
+                    .route(route::STATUS, web::get().to(handle_status))
+                    .route(route::EVENTS, web::get().to(handle_events))
+                    .route(route::FAIL, web::post().to(handle_fail))
                     .route(route::FAULTS, web::post().to(|| async { HttpResponse::Ok().finish() }))
-                    .route(kv_route::KV, web::route().to(store))
-                    .route(kv_route::KEY, web::get().to(store))
-                    .route(kv_route::HASH, web::get().to(hash))
+                    .route(kv_route::KV, web::route().to(handle_kv))
+                    .route(kv_route::KEY, web::get().to(handle_kv))
+                    .route(kv_route::HASH, web::get().to(handle_hash))
             };
             actix_web::rt::System::new().block_on(async move {
-                let server = HttpServer::new(server).workers(1).disable_signals().listen(listener).unwrap().run();
+                let server = HttpServer::new(app).workers(1).disable_signals().listen(listener).unwrap().run();
                 sender.send(server.handle()).unwrap();
                 server.await.unwrap();
             });
@@ -131,13 +131,13 @@ impl FakeNode {
         NodeAddress { node: None, url: self.url.clone() }
     }
 
-    pub fn set(&self, change: impl FnOnce(&mut Script)) -> &Self {
-        change(&mut self.script.lock().unwrap());
+    pub fn configure(&self, update: impl FnOnce(&mut NodeScript)) -> &Self {
+        update(&mut self.script.lock().unwrap());
         self
     }
 
-    pub fn seen(&self) -> Seen {
-        self.script.lock().unwrap().seen.clone()
+    pub fn received(&self) -> RequestLog {
+        self.script.lock().unwrap().received.clone()
     }
 }
 
@@ -150,20 +150,20 @@ impl Drop for FakeNode {
     }
 }
 
-async fn announcements(node: web::Data<Inside>, body: web::Json<Announcement>) -> HttpResponse {
+async fn handle_announcements(node: web::Data<HandlerState>, body: web::Json<Announcement>) -> HttpResponse {
     let script = {
         let mut script = node.script.lock().unwrap();
-        script.seen.posts += 1;
-        script.seen.announced.extend(body.requests.iter().map(|request| request.request_id));
+        script.received.announce_calls += 1;
+        script.received.announced.extend(body.requests.iter().map(|request| request.request_id));
         script.clone()
     };
-    match script.announcing {
-        Announcing::Answer => {}
-        Announcing::AnswerAfter(delay) => tokio::time::sleep(delay).await,
-        Announcing::Hang => std::future::pending().await,
-        Announcing::WrongJson => return HttpResponse::Ok().body("{\"hello\": 1}"),
+    match script.announce_behavior {
+        AnnounceBehavior::Respond => {}
+        AnnounceBehavior::RespondAfter(delay) => tokio::time::sleep(delay).await,
+        AnnounceBehavior::Hang => std::future::pending().await,
+        AnnounceBehavior::InvalidJson => return HttpResponse::Ok().body("{\"hello\": 1}"),
     }
-    let answer = |request_id| EncryptionResponse {
+    let to_response = |request_id| EncryptionResponse {
         request_id,
         node: node.id,
         state: script.state,
@@ -171,49 +171,49 @@ async fn announcements(node: web::Data<Inside>, body: web::Json<Announcement>) -
         coordinator: script.coordinator.map(|(term, node)| Leadership { term: Term(term), node: NodeId(node) }),
         placement: script.placement.map(NodeId),
     };
-    let answers: Vec<_> = body.requests.iter().map(|request| answer(request.request_id)).collect();
-    HttpResponse::Ok().json(answers)
+    let responses: Vec<_> = body.requests.iter().map(|request| to_response(request.request_id)).collect();
+    HttpResponse::Ok().json(responses)
 }
 
-async fn upload(node: web::Data<Inside>, request: HttpRequest, body: web::Bytes) -> HttpResponse {
+async fn handle_upload(node: web::Data<HandlerState>, request: HttpRequest, body: web::Bytes) -> HttpResponse {
     let header = |name: &str| request.headers().get(name).unwrap().to_str().unwrap().to_owned();
-    let reply = {
+    let behavior = {
         let mut script = node.script.lock().unwrap();
         let id = header(route::REQUEST_ID).parse().unwrap();
         let query = request.query_string().to_owned();
-        script.seen.uploads.push((id, query, body.len()));
-        script.uploads.pop_front().unwrap_or(Uploading::Ok)
+        script.received.uploads.push((id, query, body.len()));
+        script.uploads.pop_front().unwrap_or(UploadBehavior::Ok)
     };
     let mut response = HttpResponse::Ok();
     response.insert_header((route::NODE, node.id.to_string())).insert_header((route::JOB_MICROS, "1500"));
-    match reply {
-        Uploading::Ok => {}
-        Uploading::OkAfter(delay) => tokio::time::sleep(delay).await,
-        Uploading::Refuse(problem) => return refusal(&problem),
-        Uploading::Hang => std::future::pending().await,
-        Uploading::Endless => {
+    match behavior {
+        UploadBehavior::Ok => {}
+        UploadBehavior::OkAfter(delay) => tokio::time::sleep(delay).await,
+        UploadBehavior::Reject(problem) => return problem_response(&problem),
+        UploadBehavior::Hang => std::future::pending().await,
+        UploadBehavior::EndlessBody => {
             let chunks = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(web::Bytes::from_static(&[0; 4096])));
             return response.streaming(chunks);
         }
-        Uploading::Status(status) => {
+        UploadBehavior::Status(status) => {
             return HttpResponse::build(actix_web::http::StatusCode::from_u16(status).unwrap()).body("?");
         }
     }
-    response.content_type("image/png").body(finished(&body))
+    response.content_type("image/png").body(fake_output(&body))
 }
 
-fn refusal(problem: &Problem) -> HttpResponse {
+fn problem_response(problem: &Problem) -> HttpResponse {
     HttpResponse::build(actix_web::http::StatusCode::from_u16(problem.status).unwrap()).json(problem)
 }
 
 /// Returns the output that a fake node produces for `image`.
-pub fn finished(image: &[u8]) -> Vec<u8> {
+pub fn fake_output(image: &[u8]) -> Vec<u8> {
     [b"done:", image].concat()
 }
 
-async fn status(node: web::Data<Inside>) -> HttpResponse {
+async fn handle_status(node: web::Data<HandlerState>) -> HttpResponse {
     let script = node.script.lock().unwrap().clone();
-    if matches!(script.announcing, Announcing::Hang) {
+    if matches!(script.announce_behavior, AnnounceBehavior::Hang) {
         std::future::pending::<()>().await;
     }
     HttpResponse::Ok().json(NodeStatus {
@@ -221,8 +221,8 @@ async fn status(node: web::Data<Inside>) -> HttpResponse {
         incarnation: Incarnation(7),
         address: "127.0.0.1:1".into(),
         version: "0".into(),
-        level: Level::OLDEST,
-        newest_level: Level::OLDEST,
+        level: ClusterVersion::OLDEST,
+        newest_level: ClusterVersion::OLDEST,
         state: script.state,
         stands_by: false,
         is_outsider: false,
@@ -237,7 +237,7 @@ async fn status(node: web::Data<Inside>) -> HttpResponse {
         workers: 1,
         queued: 0,
         running: 0,
-        jobs_done: script.seen.uploads.len() as u64,
+        jobs_done: script.received.uploads.len() as u64,
         jobs_refused: 0,
         repeats_answered: 0,
         placements: 0,
@@ -250,7 +250,7 @@ async fn status(node: web::Data<Inside>) -> HttpResponse {
         cluster_id: None,
         faults: Vec::new(),
         wrong_clocks: Vec::new(),
-        resources: Resources::default(),
+        resources: NodeResources::default(),
         warnings: Vec::new(),
         peers: vec![PeerStatus {
             address: None,
@@ -263,7 +263,7 @@ async fn status(node: web::Data<Inside>) -> HttpResponse {
     })
 }
 
-async fn events(node: web::Data<Inside>, request: HttpRequest) -> HttpResponse {
+async fn handle_events(node: web::Data<HandlerState>, request: HttpRequest) -> HttpResponse {
     let since: u64 = request.query_string().strip_prefix("since=").unwrap().parse().unwrap();
     let event = |seq| Event {
         seq,
@@ -276,17 +276,17 @@ async fn events(node: web::Data<Inside>, request: HttpRequest) -> HttpResponse {
     HttpResponse::Ok().json((since..4).map(event).collect::<Vec<_>>())
 }
 
-async fn fail(node: web::Data<Inside>, command: web::Json<FailCommand>) -> HttpResponse {
-    node.script.lock().unwrap().seen.failed_for.push(command.duration_ms);
+async fn handle_fail(node: web::Data<HandlerState>, command: web::Json<FailCommand>) -> HttpResponse {
+    node.script.lock().unwrap().received.fail_durations_ms.push(command.duration_ms);
     HttpResponse::Accepted().json(command.into_inner())
 }
 
 /// Serves a store with a single key, `session`, which expires at the end of 2030.
-async fn store(node: web::Data<Inside>, request: HttpRequest) -> HttpResponse {
-    if let Some(problem) = &node.script.lock().unwrap().store_refuses {
-        return refusal(problem);
+async fn handle_kv(node: web::Data<HandlerState>, request: HttpRequest) -> HttpResponse {
+    if let Some(problem) = &node.script.lock().unwrap().store_error {
+        return problem_response(problem);
     }
-    let expires = Stamp(1_924_991_999_000);
+    let expires = LedgerTime(1_924_991_999_000);
     if request.path() != kv_route::KV {
         let mut response = HttpResponse::Ok();
         for name in [kv_route::COMMIT, kv_route::REVISION, kv_route::CREATE_REVISION, kv_route::MOD_REVISION] {
@@ -296,12 +296,12 @@ async fn store(node: web::Data<Inside>, request: HttpRequest) -> HttpResponse {
         return response.body("alice");
     }
     let (key, value) = ("session".into(), "alice".into());
-    let found = KeyValue { key, value, create_revision: 7, mod_revision: 7, version: 1, expires: Some(expires) };
-    HttpResponse::Ok().json(Listed { commit: 7, revision: 7, items: vec![Item::from(found)], more: false })
+    let entry = KeyValue { key, value, create_revision: 7, mod_revision: 7, version: 1, expires: Some(expires) };
+    HttpResponse::Ok().json(ListResponse { commit: 7, revision: 7, items: vec![KvItem::from(entry)], more: false })
 }
 
-async fn hash(node: web::Data<Inside>) -> HttpResponse {
+async fn handle_hash(node: web::Data<HandlerState>) -> HttpResponse {
     let mut script = node.script.lock().unwrap();
-    script.seen.hashes += 1;
+    script.received.hash_calls += 1;
     HttpResponse::Ok().json(StateHash { commit: script.applied, hash: format!("{:064x}", script.applied) })
 }

@@ -3,14 +3,14 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use super::cli::client;
-use super::fake_node::{FakeNode, finished};
+use super::cli::client_command;
+use super::fake_node::{FakeNode, fake_output};
 
 /// Pipes a script into the shell and returns its exit code, stdout and stderr.
-fn pipe(node: &FakeNode, directory: &std::path::Path, lines: &str) -> (i32, String, String) {
-    let mut shell = client(directory, &[node], &["shell"]);
+fn run_shell(node: &FakeNode, directory: &std::path::Path, input: &str) -> (i32, String, String) {
+    let mut shell = client_command(directory, &[node], &["shell"]);
     let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    shell.stdin.take().unwrap().write_all(lines.as_bytes()).unwrap();
+    shell.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = shell.wait_with_output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
@@ -18,24 +18,24 @@ fn pipe(node: &FakeNode, directory: &std::path::Path, lines: &str) -> (i32, Stri
 
 /// A script continues after an error and exits with the code of the last error.
 #[test]
-fn piped_commands_run_one_after_another() {
+fn piped_commands_run_in_order() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
-    node.set(|script| script.coordinator = Some((4, 1)));
+    node.configure(|script| script.coordinator = Some((4, 1)));
     // The first line starts with a byte order mark, as written by some editors.
-    let lines = "\u{feff}# who leads?\n\nclient leader\nnonsense\nset 'a b\nshell\nencrypt 'no cat.jpg'\nhelp leader\nleader -o json\n";
-    let (code, stdout, stderr) = pipe(&node, directory.path(), lines);
+    let input = "\u{feff}# who leads?\n\nclient leader\nnonsense\nset 'a b\nshell\nencrypt 'no cat.jpg'\nhelp leader\nleader -o json\n";
+    let (code, stdout, stderr) = run_shell(&node, directory.path(), input);
     assert_eq!(code, 3, "{stderr}");
     assert!(stdout.starts_with("node 1 in term 4\n") && stdout.ends_with("{\"term\":4,\"node\":1}\n"), "{stdout}");
     assert!(stdout.contains("Usage: client leader"), "{stdout}");
-    let told =
+    let expected_errors =
         ["line 4: error: ", "line 5: a quote", "line 6: this is the shell already", "line 7: cannot read no cat"];
-    for part in told {
-        assert!(stderr.contains(part), "{part} in\n{stderr}");
+    for fragment in expected_errors {
+        assert!(stderr.contains(fragment), "{fragment} is missing from\n{stderr}");
     }
-    assert_eq!(pipe(&node, directory.path(), "leader\nexit\nnonsense\n").0, 0);
+    assert_eq!(run_shell(&node, directory.path(), "leader\nexit\nnonsense\n").0, 0);
 
-    let (code, _, stderr) = pipe(&node, directory.path(), "encrypt - -o locked.png\nmeow");
+    let (code, _, stderr) = run_shell(&node, directory.path(), "encrypt - -o locked.png\nmeow");
     assert_eq!(code, 0, "{stderr}");
-    assert_eq!(std::fs::read(directory.path().join("locked.png")).unwrap(), finished(b"meow"));
+    assert_eq!(std::fs::read(directory.path().join("locked.png")).unwrap(), fake_output(b"meow"));
 }

@@ -8,258 +8,262 @@ use std::path::Path;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use super::recording::Event;
+use super::recording::FsEvent;
 
 /// File contents, keyed by path relative to the recording root.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
 /// The effect of a power loss on unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum CrashMode {
     /// All unsynced data is lost.
     Lost,
     /// All unsynced data survives.
-    Kept,
+    Persisted,
     /// The write is torn at a random byte, and any appended length ends there too.
-    Cut,
+    Truncated,
     /// The write is torn at a random byte, but the file is zero-filled to its full length.
-    Blank,
+    ZeroFilled,
     /// One block is lost, but the data after it survives.
     Hole,
 }
 
 #[derive(Clone, Debug)]
-enum Change {
+enum DataOp {
     Write { offset: usize, bytes: Vec<u8> },
     Truncate(usize),
 }
 
 /// Returns whether `bytes` is all zeros. The log preallocates with zeros, which are not a frame.
-pub fn is_blank(bytes: &[u8]) -> bool {
+pub fn is_all_zeros(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-impl Change {
+impl DataOp {
     fn apply(&self, content: &mut Vec<u8>) {
         match self {
-            Change::Write { offset, bytes } => {
+            DataOp::Write { offset, bytes } => {
                 content.resize(content.len().max(offset + bytes.len()), 0);
                 content[*offset..offset + bytes.len()].copy_from_slice(bytes);
             }
-            Change::Truncate(length) => content.resize(*length, 0),
+            DataOp::Truncate(length) => content.resize(*length, 0),
         }
     }
 
     /// Returns the number of written bytes whose loss is observable. All-zero writes count as 0, because they only fill
     /// unused space.
-    fn written(&self) -> usize {
+    fn data_len(&self) -> usize {
         match self {
-            Change::Write { bytes, .. } if !is_blank(bytes) => bytes.len(),
-            Change::Write { .. } | Change::Truncate(_) => 0,
+            DataOp::Write { bytes, .. } if !is_all_zeros(bytes) => bytes.len(),
+            DataOp::Write { .. } | DataOp::Truncate(_) => 0,
         }
     }
 
     /// Returns this operation limited to its first `length` bytes.
-    fn first(&self, length: usize) -> Change {
+    fn prefix(&self, length: usize) -> DataOp {
         match self {
-            Change::Write { offset, bytes } => Change::Write { offset: *offset, bytes: bytes[..length].to_vec() },
-            Change::Truncate(_) => self.clone(),
+            DataOp::Write { offset, bytes } => DataOp::Write { offset: *offset, bytes: bytes[..length].to_vec() },
+            DataOp::Truncate(_) => self.clone(),
         }
     }
 }
 
 #[derive(Clone, Debug, Default)]
-struct File {
+struct SimFile {
     synced: Vec<u8>,
-    pending: Vec<Change>,
+    pending: Vec<DataOp>,
 }
 
-impl File {
-    fn seen(&self) -> Vec<u8> {
+impl SimFile {
+    fn visible_content(&self) -> Vec<u8> {
         let mut content = self.synced.clone();
-        self.pending.iter().for_each(|change| change.apply(&mut content));
+        self.pending.iter().for_each(|op| op.apply(&mut content));
         content
     }
 
-    fn after(&self, fate: Fate, rng: &mut SmallRng) -> Vec<u8> {
-        let all: usize = self.pending.iter().map(Change::written).sum();
-        match fate {
-            Fate::Lost => self.synced.clone(),
-            Fate::Kept => self.seen(),
+    fn after_crash(&self, mode: CrashMode, rng: &mut SmallRng) -> Vec<u8> {
+        let unsynced_len: usize = self.pending.iter().map(DataOp::data_len).sum();
+        match mode {
+            CrashMode::Lost => self.synced.clone(),
+            CrashMode::Persisted => self.visible_content(),
             // A length change is atomic.
-            _ if all == 0 => {
+            _ if unsynced_len == 0 => {
                 if rng.random_bool(0.5) {
-                    self.seen()
+                    self.visible_content()
                 } else {
                     self.synced.clone()
                 }
             }
-            Fate::Cut => self.written_up_to(rng.random_range(0..all)),
-            Fate::Blank => {
-                let mut content = self.written_up_to(rng.random_range(0..all));
-                content.resize(self.seen().len(), 0);
+            CrashMode::Truncated => self.apply_prefix(rng.random_range(0..unsynced_len)),
+            CrashMode::ZeroFilled => {
+                let mut content = self.apply_prefix(rng.random_range(0..unsynced_len));
+                content.resize(self.visible_content().len(), 0);
                 content
             }
-            Fate::Hole => {
-                let Some(Change::Write { offset, bytes }) = self.pending.iter().rev().find(|write| write.written() > 0)
+            CrashMode::Hole => {
+                let Some(DataOp::Write { offset, bytes }) =
+                    self.pending.iter().rev().find(|write| write.data_len() > 0)
                 else {
-                    return self.seen();
+                    return self.visible_content();
                 };
-                let mut content = self.seen();
-                let begin = offset + rng.random_range(0..bytes.len());
-                let end = (begin + rng.random_range(1..=512)).min(offset + bytes.len()).min(content.len());
-                let before = |at| self.synced.get(at).copied().unwrap_or(0);
-                content[begin..end].iter_mut().zip(begin..).for_each(|(byte, at)| *byte = before(at));
+                let mut content = self.visible_content();
+                let start = offset + rng.random_range(0..bytes.len());
+                let end = (start + rng.random_range(1..=512)).min(offset + bytes.len()).min(content.len());
+                let synced_byte = |position| self.synced.get(position).copied().unwrap_or(0);
+                content[start..end].iter_mut().zip(start..).for_each(|(byte, position)| *byte = synced_byte(position));
                 content
             }
         }
     }
 
     /// Returns the content after applying the first `bytes` unsynced bytes and any length changes that precede them.
-    fn written_up_to(&self, bytes: usize) -> Vec<u8> {
+    fn apply_prefix(&self, bytes: usize) -> Vec<u8> {
         let mut content = self.synced.clone();
-        let mut left = bytes;
-        for change in &self.pending {
-            if change.written() > left {
-                change.first(left).apply(&mut content);
+        let mut remaining = bytes;
+        for op in &self.pending {
+            if op.data_len() > remaining {
+                op.prefix(remaining).apply(&mut content);
                 break;
             }
-            left -= change.written();
-            change.apply(&mut content);
+            remaining -= op.data_len();
+            op.apply(&mut content);
         }
         content
     }
 }
 
-type Names = BTreeMap<String, usize>;
+type NameTable = BTreeMap<String, usize>;
 
 #[derive(Clone, Debug)]
-enum Naming {
+enum NamespaceOp {
     Create(String, usize),
     Rename(String, String),
     Remove(String),
 }
 
-impl Naming {
-    fn apply(&self, names: &mut Names) {
+impl NamespaceOp {
+    fn apply(&self, names: &mut NameTable) {
         match self {
-            Naming::Create(name, file) => drop(names.insert(name.clone(), *file)),
-            Naming::Rename(from, to) => {
+            NamespaceOp::Create(name, file) => drop(names.insert(name.clone(), *file)),
+            NamespaceOp::Rename(from, to) => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
             }
-            Naming::Remove(name) => drop(names.remove(name)),
+            NamespaceOp::Remove(name) => drop(names.remove(name)),
         }
     }
 
     fn directory(&self) -> &str {
-        let (Naming::Create(name, _) | Naming::Rename(name, _) | Naming::Remove(name)) = self;
-        directory_of(name)
+        let (NamespaceOp::Create(name, _) | NamespaceOp::Rename(name, _) | NamespaceOp::Remove(name)) = self;
+        parent_dir(name)
     }
 }
 
-fn directory_of(name: &str) -> &str {
+fn parent_dir(name: &str) -> &str {
     name.rsplit_once('/').map_or(".", |(directory, _)| directory)
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Disk {
-    files: Vec<File>,
-    names: Names,
-    synced_names: Names,
+pub struct SimDisk {
+    files: Vec<SimFile>,
+    names: NameTable,
+    synced_names: NameTable,
     /// Creates, renames and removals, in order, whose directory has not been synced.
-    namings: Vec<Naming>,
+    pending_namespace_ops: Vec<NamespaceOp>,
     /// Directories whose own entry is not yet durable. Losing the entry loses the directory's contents.
-    new_directories: BTreeSet<String>,
+    unsynced_directories: BTreeSet<String>,
 }
 
-impl Disk {
+impl SimDisk {
     /// Creates a disk on which `files` are durable.
-    pub fn holding(files: &Files) -> Disk {
-        let mut disk = Disk::default();
+    pub fn from_files(files: &Files) -> SimDisk {
+        let mut disk = SimDisk::default();
         for (name, content) in files {
             disk.names.insert(name.clone(), disk.files.len());
-            disk.files.push(File { synced: content.clone(), pending: Vec::new() });
+            disk.files.push(SimFile { synced: content.clone(), pending: Vec::new() });
         }
         disk.synced_names = disk.names.clone();
         disk
     }
 
     /// Replays one recorded event.
-    pub fn apply(&mut self, event: &Event) {
+    pub fn apply(&mut self, event: &FsEvent) {
         match event {
-            Event::Create(name) => {
-                self.name(Naming::Create(name.clone(), self.files.len()));
-                self.files.push(File::default());
+            FsEvent::Create(name) => {
+                self.push_namespace_op(NamespaceOp::Create(name.clone(), self.files.len()));
+                self.files.push(SimFile::default());
             }
-            Event::MakeDirectory(name) => drop(self.new_directories.insert(name.clone())),
-            Event::Write { name, offset, bytes } => {
-                self.change(name, Change::Write { offset: *offset, bytes: bytes.clone() });
+            FsEvent::CreateDirectory(name) => drop(self.unsynced_directories.insert(name.clone())),
+            FsEvent::Write { name, offset, bytes } => {
+                self.change(name, DataOp::Write { offset: *offset, bytes: bytes.clone() });
             }
-            Event::Truncate { name, length } => self.change(name, Change::Truncate(*length)),
-            Event::Rename(from, to) => self.name(Naming::Rename(from.clone(), to.clone())),
-            Event::Remove(name) => self.name(Naming::Remove(name.clone())),
-            Event::Sync(name) => match self.names.get(name) {
+            FsEvent::Truncate { name, length } => self.change(name, DataOp::Truncate(*length)),
+            FsEvent::Rename(from, to) => self.push_namespace_op(NamespaceOp::Rename(from.clone(), to.clone())),
+            FsEvent::Remove(name) => self.push_namespace_op(NamespaceOp::Remove(name.clone())),
+            FsEvent::Sync(name) => match self.names.get(name) {
                 Some(&file) => {
                     let file = &mut self.files[file];
-                    file.synced = file.seen();
+                    file.synced = file.visible_content();
                     file.pending.clear();
                 }
                 None => {
-                    self.new_directories.retain(|new| directory_of(new) != name);
-                    let (durable, rest) =
-                        std::mem::take(&mut self.namings).into_iter().partition(|naming| naming.directory() == name);
-                    self.namings = rest;
-                    let durable: Vec<Naming> = durable;
-                    durable.iter().for_each(|naming| naming.apply(&mut self.synced_names));
+                    self.unsynced_directories.retain(|directory| parent_dir(directory) != name);
+                    let (durable, pending) = std::mem::take(&mut self.pending_namespace_ops)
+                        .into_iter()
+                        .partition(|op| op.directory() == name);
+                    self.pending_namespace_ops = pending;
+                    let durable: Vec<NamespaceOp> = durable;
+                    durable.iter().for_each(|op| op.apply(&mut self.synced_names));
                 }
             },
-            Event::Mark(_) => {}
+            FsEvent::Mark(_) => {}
         }
     }
 
-    fn name(&mut self, naming: Naming) {
-        naming.apply(&mut self.names);
-        self.namings.push(naming);
+    fn push_namespace_op(&mut self, op: NamespaceOp) {
+        op.apply(&mut self.names);
+        self.pending_namespace_ops.push(op);
     }
 
-    fn change(&mut self, name: &str, change: Change) {
+    fn change(&mut self, name: &str, change: DataOp) {
         let file = self.names[name];
         self.files[file].pending.push(change);
     }
 
     /// Returns the files as seen through the page cache, which survives a process crash.
-    pub fn seen(&self) -> Files {
-        self.names.iter().map(|(name, file)| (name.clone(), self.files[*file].seen())).collect()
+    pub fn visible_files(&self) -> Files {
+        self.names.iter().map(|(name, file)| (name.clone(), self.files[*file].visible_content())).collect()
     }
 
     /// Returns whether all changes are durable.
     pub fn is_synced(&self) -> bool {
-        self.namings.is_empty()
-            && self.new_directories.is_empty()
+        self.pending_namespace_ops.is_empty()
+            && self.unsynced_directories.is_empty()
             && self.names.values().all(|file| self.files[*file].pending.is_empty())
     }
 
     /// Returns the files that survive a power loss. Namespace operations persist in order, as in a journaling file
     /// system. Each file's data is damaged independently.
-    pub fn after_power_cut(&self, fate: Fate, rng: &mut SmallRng) -> Files {
-        let kept = match fate {
-            Fate::Lost => 0,
-            Fate::Kept => self.namings.len(),
-            _ => rng.random_range(0..=self.namings.len()),
+    pub fn after_power_loss(&self, mode: CrashMode, rng: &mut SmallRng) -> Files {
+        let surviving_ops = match mode {
+            CrashMode::Lost => 0,
+            CrashMode::Persisted => self.pending_namespace_ops.len(),
+            _ => rng.random_range(0..=self.pending_namespace_ops.len()),
         };
         let mut names = self.synced_names.clone();
-        self.namings[..kept].iter().for_each(|naming| naming.apply(&mut names));
-        if fate != Fate::Kept {
-            names.retain(|name, _| !self.new_directories.iter().any(|new| Path::new(name).starts_with(new)));
+        self.pending_namespace_ops[..surviving_ops].iter().for_each(|op| op.apply(&mut names));
+        if mode != CrashMode::Persisted {
+            names.retain(|name, _| {
+                !self.unsynced_directories.iter().any(|directory| Path::new(name).starts_with(directory))
+            });
         }
-        names.iter().map(|(name, file)| (name.clone(), self.files[*file].after(fate, rng))).collect()
+        names.iter().map(|(name, file)| (name.clone(), self.files[*file].after_crash(mode, rng))).collect()
     }
 }
 
 /// Writes `files` under `root`, creating their parent directories and `directories`.
-pub fn write(root: &Path, files: &Files, directories: &[&str]) {
+pub fn write_files(root: &Path, files: &Files, directories: &[&str]) {
     for directory in directories {
         fs::create_dir_all(root.join(directory)).unwrap();
     }

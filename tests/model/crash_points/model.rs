@@ -4,32 +4,32 @@
 use serde::{Deserialize, Serialize};
 
 /// An entry's term and index.
-pub type Id = (u64, u64);
+pub type EntryId = (u64, u64);
 
 /// The logical contents of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Log {
+pub struct LogState {
     /// The term of the stored vote.
     pub vote: Option<u64>,
-    pub entries: Vec<Id>,
-    pub purged: Option<Id>,
-    pub committed: Option<Id>,
+    pub entries: Vec<EntryId>,
+    pub purged: Option<EntryId>,
+    pub committed: Option<EntryId>,
 }
 
-impl Log {
-    pub fn last(&self) -> Option<Id> {
+impl LogState {
+    pub fn last(&self) -> Option<EntryId> {
         self.entries.last().copied().or(self.purged)
     }
 
-    fn apply(&mut self, step: Step) {
+    fn apply(&mut self, step: AtomicStep) {
         match step {
-            Step::Vote(term) => self.vote = Some(term),
-            Step::Append(id) => self.entries.push(id),
-            Step::TruncateBehind(last) => self.entries.retain(|id| Some(id.1) <= last.map(|last| last.1)),
-            Step::Commit(id) => self.committed = Some(id),
-            Step::Purge(upto) => {
-                self.entries.retain(|id| id.1 > upto.1);
-                self.purged = Some(upto);
+            AtomicStep::Vote(term) => self.vote = Some(term),
+            AtomicStep::Append(id) => self.entries.push(id),
+            AtomicStep::TruncateAfter(last) => self.entries.retain(|id| Some(id.1) <= last.map(|last| last.1)),
+            AtomicStep::Commit(id) => self.committed = Some(id),
+            AtomicStep::Purge(up_to) => {
+                self.entries.retain(|id| id.1 > up_to.1);
+                self.purged = Some(up_to);
             }
         }
     }
@@ -37,102 +37,102 @@ impl Log {
 
 /// A step that a crash either applies completely or not at all.
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum AtomicStep {
     Vote(u64),
-    Append(Id),
-    TruncateBehind(Option<Id>),
-    Commit(Id),
-    Purge(Id),
+    Append(EntryId),
+    TruncateAfter(Option<EntryId>),
+    Commit(EntryId),
+    Purge(EntryId),
 }
 
 /// One call to the log store or snapshot store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Operation {
+pub enum StorageOp {
     Vote(u64),
-    Append(Vec<Id>),
-    TruncateBehind(Option<Id>),
-    Commit(Id),
-    Purge(Id),
+    Append(Vec<EntryId>),
+    TruncateBehind(Option<EntryId>),
+    Commit(EntryId),
+    Purge(EntryId),
     /// Saves a snapshot up to this index.
     Snapshot(u64),
 }
 
 /// A progress marker written by the recorded process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mark {
+pub enum ProgressMark {
     /// The state recovered at startup.
-    Found { log: Log, snapshot: Option<u64> },
+    Found { log: LogState, snapshot: Option<u64> },
     /// The operation is about to start.
-    Begin { number: usize, operation: Operation },
+    Begin { number: usize, operation: StorageOp },
     /// The operation was acknowledged.
     Done { number: usize },
 }
 
 /// The states that recovery may produce at a given point in a recording.
 #[derive(Clone, Debug)]
-pub struct Possible {
-    pub logs: Vec<Log>,
+pub struct AllowedStates {
+    pub logs: Vec<LogState>,
     /// Inclusive bounds on the snapshot's last index.
-    pub snapshots: (Option<u64>, Option<u64>),
+    pub snapshot_range: (Option<u64>, Option<u64>),
 }
 
-impl Possible {
-    pub fn nothing_yet() -> Possible {
-        Possible { logs: vec![Log::default()], snapshots: (None, None) }
+impl AllowedStates {
+    pub fn initial() -> AllowedStates {
+        AllowedStates { logs: vec![LogState::default()], snapshot_range: (None, None) }
     }
 
-    /// Returns the states allowed after `marks`, for a process that started from one of the states in `before`.
-    pub fn after(before: &Possible, marks: &[Mark]) -> Possible {
-        let Some(Mark::Found { log, snapshot }) = marks.first() else { return before.clone() };
+    /// Returns the states allowed after `marks`, for a process that started from one of the states in `previous`.
+    pub fn from_marks(previous: &AllowedStates, marks: &[ProgressMark]) -> AllowedStates {
+        let Some(ProgressMark::Found { log, snapshot }) = marks.first() else { return previous.clone() };
         let mut steps = Vec::new();
-        let mut ends = Vec::new();
-        let mut certain = 0;
-        let (mut least, mut greatest) = (*snapshot, *snapshot);
-        let mut saved = Vec::new();
+        let mut step_ends = Vec::new();
+        let mut durable_steps = 0;
+        let (mut min_snapshot, mut max_snapshot) = (*snapshot, *snapshot);
+        let mut snapshot_indexes = Vec::new();
         for mark in &marks[1..] {
             match mark {
-                Mark::Begin { number, operation } => {
-                    assert_eq!(*number, ends.len());
+                ProgressMark::Begin { number, operation } => {
+                    assert_eq!(*number, step_ends.len());
                     match operation {
-                        Operation::Vote(term) => steps.push(Step::Vote(*term)),
-                        Operation::Append(ids) => steps.extend(ids.iter().copied().map(Step::Append)),
-                        Operation::TruncateBehind(last) => steps.push(Step::TruncateBehind(*last)),
-                        Operation::Commit(id) => steps.push(Step::Commit(*id)),
-                        Operation::Purge(upto) => steps.push(Step::Purge(*upto)),
-                        Operation::Snapshot(index) => greatest = Some(*index),
+                        StorageOp::Vote(term) => steps.push(AtomicStep::Vote(*term)),
+                        StorageOp::Append(ids) => steps.extend(ids.iter().copied().map(AtomicStep::Append)),
+                        StorageOp::TruncateBehind(last) => steps.push(AtomicStep::TruncateAfter(*last)),
+                        StorageOp::Commit(id) => steps.push(AtomicStep::Commit(*id)),
+                        StorageOp::Purge(up_to) => steps.push(AtomicStep::Purge(*up_to)),
+                        StorageOp::Snapshot(index) => max_snapshot = Some(*index),
                     }
-                    saved.push(if let Operation::Snapshot(index) = operation { Some(*index) } else { None });
-                    ends.push(steps.len());
+                    snapshot_indexes.push(if let StorageOp::Snapshot(index) = operation { Some(*index) } else { None });
+                    step_ends.push(steps.len());
                 }
-                Mark::Done { number } => match saved[*number] {
-                    Some(index) => least = Some(index),
+                ProgressMark::Done { number } => match snapshot_indexes[*number] {
+                    Some(index) => min_snapshot = Some(index),
                     // The log is sequential: if an operation is durable, so are all earlier ones.
-                    None => certain = certain.max(ends[*number]),
+                    None => durable_steps = durable_steps.max(step_ends[*number]),
                 },
-                Mark::Found { .. } => panic!("found twice"),
+                ProgressMark::Found { .. } => panic!("duplicate startup mark"),
             }
         }
         let mut log = log.clone();
-        steps[..certain].iter().for_each(|step| log.apply(*step));
+        steps[..durable_steps].iter().for_each(|step| log.apply(*step));
         let mut logs = vec![log.clone()];
-        for step in &steps[certain..] {
+        for step in &steps[durable_steps..] {
             log.apply(*step);
             logs.push(log.clone());
         }
-        Possible { logs, snapshots: (least, greatest) }
+        AllowedStates { logs, snapshot_range: (min_snapshot, max_snapshot) }
     }
 
     /// Checks that the recovered log and snapshot are among the allowed states.
-    pub fn check(&self, log: &Log, snapshot: Option<u64>) -> Result<(), String> {
-        let (least, greatest) = self.snapshots;
-        if snapshot < least || snapshot > greatest {
-            return Err(format!("the snapshot covers {snapshot:?}, it should be one of {:?}", self.snapshots));
+    pub fn check(&self, log: &LogState, snapshot: Option<u64>) -> Result<(), String> {
+        let (min_snapshot, max_snapshot) = self.snapshot_range;
+        if snapshot < min_snapshot || snapshot > max_snapshot {
+            return Err(format!("snapshot covers {snapshot:?}, expected an index within {:?}", self.snapshot_range));
         }
         if log.purged.map(|id| id.1) > snapshot {
-            return Err(format!("the log is purged up to {:?}, the snapshot covers {snapshot:?}", log.purged));
+            return Err(format!("log is purged up to {:?}, but the snapshot covers only {snapshot:?}", log.purged));
         }
         if !self.logs.contains(log) {
-            return Err(format!("the log is {log:?}\nit should be one of {:?}", self.logs));
+            return Err(format!("log is {log:?}\nexpected one of {:?}", self.logs));
         }
         Ok(())
     }

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use testkit::interposer;
-use testkit::wait::full_name;
+use testkit::wait::full_test_name;
 
 /// The file to which the recorded process writes its progress marks.
-pub const MARKS: &str = "marks";
+pub const MARKS_FILE: &str = "marks";
 
 /// A recorded operation. Paths are relative to the recording root.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum FsEvent {
     Create(String),
-    MakeDirectory(String),
+    CreateDirectory(String),
     Write {
         name: String,
         offset: usize,
@@ -30,55 +30,55 @@ pub enum Event {
     Mark(String),
 }
 
-/// Runs `test` from this test binary in a subprocess and records its file operations under `root`.
-pub fn record(test: &str, root: &Path, environment: &[(&str, String)]) -> Vec<Event> {
-    let to = root.with_extension("recording");
+/// Runs `test_name` from this test binary in a subprocess and records its file operations under `root`.
+pub fn record(test_name: &str, root: &Path, environment: &[(&str, String)]) -> Vec<FsEvent> {
+    let recording_path = root.with_extension("recording");
     let output = Command::new(std::env::current_exe().unwrap())
-        .args([&*full_name("model::crash_points", test), "--exact", "--nocapture", "--test-threads=1"])
-        .env("LD_PRELOAD", interposer::library())
+        .args([&*full_test_name("model::crash_points", test_name), "--exact", "--nocapture", "--test-threads=1"])
+        .env("LD_PRELOAD", interposer::file_io_library())
         .env("WATCHED_ROOT", root)
-        .env("RECORD_TO", &to)
+        .env("RECORD_TO", &recording_path)
         .envs(environment.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let said = || testkit::demo::told(&output);
-    assert!(output.status.success(), "the recorded process failed:\n{}", said());
-    let events = parse(&std::fs::read(&to).unwrap());
-    assert!(!events.is_empty(), "nothing was recorded:\n{}", said());
+    let process_output = || testkit::demo::combined_output(&output);
+    assert!(output.status.success(), "the recorded process failed:\n{}", process_output());
+    let events = parse(&std::fs::read(&recording_path).unwrap());
+    assert!(!events.is_empty(), "no events were recorded:\n{}", process_output());
     events
 }
 
-fn parse(mut recording: &[u8]) -> Vec<Event> {
+fn parse(mut recording: &[u8]) -> Vec<FsEvent> {
     let mut events = Vec::new();
     while !recording.is_empty() {
         let end = recording.iter().position(|byte| *byte == b'\n').unwrap();
         let line = std::str::from_utf8(&recording[..end]).unwrap();
         recording = &recording[end + 1..];
-        let words: Vec<&str> = line.split(' ').collect();
-        let name = words[1].to_owned();
-        let number = |place: usize| words[place].parse::<usize>().unwrap();
-        if words[0] == "write" {
-            let (bytes, rest) = recording.split_at(number(3));
+        let fields: Vec<&str> = line.split(' ').collect();
+        let name = fields[1].to_owned();
+        let numeric_field = |index: usize| fields[index].parse::<usize>().unwrap();
+        if fields[0] == "write" {
+            let (bytes, rest) = recording.split_at(numeric_field(3));
             recording = rest;
-            events.push(if name == MARKS {
-                Event::Mark(std::str::from_utf8(bytes).unwrap().trim_end().to_owned())
+            events.push(if name == MARKS_FILE {
+                FsEvent::Mark(std::str::from_utf8(bytes).unwrap().trim_end().to_owned())
             } else {
-                Event::Write { name, offset: number(2), bytes: bytes.to_vec() }
+                FsEvent::Write { name, offset: numeric_field(2), bytes: bytes.to_vec() }
             });
             continue;
         }
-        if name == MARKS {
+        if name == MARKS_FILE {
             continue;
         }
-        events.push(match words[0] {
-            "create" => Event::Create(name),
-            "mkdir" => Event::MakeDirectory(name),
-            "truncate" => Event::Truncate { name, length: number(2) },
-            "sync" => Event::Sync(name),
-            "rename" => Event::Rename(name, words[2].to_owned()),
-            "remove" => Event::Remove(name),
-            other => panic!("{other}"),
+        events.push(match fields[0] {
+            "create" => FsEvent::Create(name),
+            "mkdir" => FsEvent::CreateDirectory(name),
+            "truncate" => FsEvent::Truncate { name, length: numeric_field(2) },
+            "sync" => FsEvent::Sync(name),
+            "rename" => FsEvent::Rename(name, fields[2].to_owned()),
+            "remove" => FsEvent::Remove(name),
+            other => panic!("unknown event type: {other}"),
         });
     }
     events

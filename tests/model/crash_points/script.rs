@@ -7,19 +7,19 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::ledger::{KvOperation, Stamp, Write};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_node::raft::Command;
 use image_cloud_node::raft::log_store::LogStore;
-use image_cloud_node::raft::snapshot::{FileSnapshots, SnapshotStore};
+use image_cloud_node::raft::snapshot::{FileSnapshotStore, SnapshotStore};
 use image_cloud_node::raft::types::{Entry, LogId, Payload, Vote};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::model::{Id, Log, Mark, Operation};
-use super::recording::MARKS;
+use super::model::{EntryId, LogState, ProgressMark, StorageOp};
+use super::recording::MARKS_FILE;
 
 /// Small, so that a short run fills many segments.
 pub const SEGMENT_BYTES: usize = 16 << 10;
@@ -27,12 +27,12 @@ pub const SEGMENT_BYTES: usize = 16 << 10;
 /// Directories that must exist before the workload starts.
 pub const DIRECTORIES: [&str; 2] = ["log", "snapshot"];
 
-fn log_id((term, index): Id) -> LogId {
+fn log_id((term, index): EntryId) -> LogId {
     LogId::new_term_index(term, index)
 }
 
 /// Returns a deterministic payload for an entry. Sizes range from empty to larger than a log segment.
-fn payload((term, index): Id) -> Payload {
+fn payload((term, index): EntryId) -> Payload {
     if index % 11 == 0 {
         return EntryPayload::Blank;
     }
@@ -41,33 +41,33 @@ fn payload((term, index): Id) -> Payload {
     let put = KvOperation::Put { key: Bytes::from(format!("{term}/{index}")), value, expires_in_ms: None };
     let id = RequestId((u128::from(term) << 64 | u128::from(index)).to_be_bytes());
     EntryPayload::Normal(Command::Ledger {
-        stamp: Stamp(term),
-        date: Date(term),
-        writes: [Write::kv(id, vec![put])].into(),
+        stamp: LedgerTime(term),
+        date: UnixMillis(term),
+        writes: [WriteCommand::kv(id, vec![put])].into(),
     })
 }
 
-pub fn entry(id: Id) -> Entry {
+pub fn entry(id: EntryId) -> Entry {
     Entry { log_id: log_id(id), payload: payload(id) }
 }
 
-fn state(index: u64) -> Vec<u8> {
+fn snapshot_data(index: u64) -> Vec<u8> {
     vec![index as u8; (index % 50 * 200) as usize]
 }
 
 /// Opens the log and snapshot stores under `root`, and returns them with their recovered contents.
-pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshots, Log, Option<u64>), String> {
+pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshotStore, LogState, Option<u64>), String> {
     let mut store =
         LogStore::open(&root.join("log"), &root.join("begun"), SEGMENT_BYTES).map_err(|error| error.to_string())?;
-    let snapshots = FileSnapshots::open(&root.join("snapshot")).map_err(|error| error.to_string())?;
-    let log = read(&mut store).await?;
+    let snapshots = FileSnapshotStore::open(&root.join("snapshot")).map_err(|error| error.to_string())?;
+    let log = read_log_state(&mut store).await?;
     let snapshot = match snapshots.load().map_err(|error| error.to_string())? {
         None => None,
         Some(stored) => {
             let index =
-                u64::from_be_bytes(stored.description.try_into().map_err(|_| "a strange description".to_owned())?);
-            if stored.state != state(index) {
-                return Err(format!("the snapshot of {index} has another state"));
+                u64::from_be_bytes(stored.description.try_into().map_err(|_| "invalid snapshot metadata".to_owned())?);
+            if stored.state != snapshot_data(index) {
+                return Err(format!("snapshot at index {index} has unexpected data"));
             }
             Some(index)
         }
@@ -75,79 +75,79 @@ pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshots, Log, Option<u
     Ok((store, snapshots, log, snapshot))
 }
 
-async fn read(store: &mut LogStore) -> Result<Log, String> {
+async fn read_log_state(store: &mut LogStore) -> Result<LogState, String> {
     let vote = store.read_vote().await.map_err(|error| error.to_string())?;
     let id = |id: LogId| (id.committed_leader_id().term, id.index());
     let committed = store.read_committed().await.map_err(|error| error.to_string())?;
-    let state = store.get_log_state().await.map_err(|error| error.to_string())?;
+    let log_state = store.get_log_state().await.map_err(|error| error.to_string())?;
     let entries = store.try_get_log_entries(..).await.map_err(|error| error.to_string())?;
-    if let Some(other) = entries.iter().find(|found| found.payload != payload(id(found.log_id))) {
-        return Err(format!("entry {} has another content", other.log_id));
+    if let Some(mismatch) = entries.iter().find(|entry| entry.payload != payload(id(entry.log_id))) {
+        return Err(format!("entry {} has an unexpected payload", mismatch.log_id));
     }
-    let log = Log {
+    let log = LogState {
         vote: vote.map(|vote| vote.leader_id().term),
         entries: entries.into_iter().map(|entry| id(entry.log_id)).collect(),
-        purged: state.last_purged_log_id.map(id),
+        purged: log_state.last_purged_log_id.map(id),
         committed: committed.map(id),
     };
-    if log.last() != state.last_log_id.map(id) {
-        return Err(format!("the log ends at {:?} and says {:?}", log.last(), state.last_log_id));
+    if log.last() != log_state.last_log_id.map(id) {
+        return Err(format!("log ends at {:?}, but reports {:?} as its last entry", log.last(), log_state.last_log_id));
     }
     Ok(log)
 }
 
 /// Writes progress marks, which the recording orders with the other events.
 #[derive(Clone)]
-pub struct Marks(Arc<Mutex<std::fs::File>>);
+pub struct MarkWriter(Arc<Mutex<std::fs::File>>);
 
-impl Marks {
-    pub fn new(root: &Path) -> Marks {
-        let file = std::fs::File::options().create(true).append(true).open(root.join(MARKS)).unwrap();
-        Marks(Arc::new(Mutex::new(file)))
+impl MarkWriter {
+    pub fn new(root: &Path) -> MarkWriter {
+        let file = std::fs::File::options().create(true).append(true).open(root.join(MARKS_FILE)).unwrap();
+        MarkWriter(Arc::new(Mutex::new(file)))
     }
 
-    pub fn put(&self, line: &str) {
+    pub fn write_line(&self, line: &str) {
         self.0.lock().unwrap().write_all(format!("{line}\n").as_bytes()).unwrap();
     }
 
-    fn mark(&self, mark: &Mark) {
-        self.put(&serde_json::to_string(mark).unwrap());
+    fn mark(&self, mark: &ProgressMark) {
+        self.write_line(&serde_json::to_string(mark).unwrap());
     }
 }
 
-struct Script {
+struct LogWorkload {
     rng: SmallRng,
-    marks: Marks,
+    marks: MarkWriter,
     store: LogStore,
-    snapshots: FileSnapshots,
-    log: Log,
+    snapshots: FileSnapshotStore,
+    log: LogState,
     snapshot: Option<u64>,
     term: u64,
-    begun: usize,
+    next_sequence: usize,
 }
 
 /// Recovers the state on disk and performs `operations` random operations.
 pub async fn run(root: &Path, seed: u64, operations: usize) {
     let (store, snapshots, log, snapshot) = open(root).await.unwrap();
-    let marks = Marks::new(root);
-    marks.mark(&Mark::Found { log: log.clone(), snapshot });
+    let marks = MarkWriter::new(root);
+    marks.mark(&ProgressMark::Found { log: log.clone(), snapshot });
     let term = log.vote.max(log.last().map(|id| id.0)).unwrap_or(0) + 1;
     let rng = SmallRng::seed_from_u64(seed);
-    let mut script = Script { rng, marks, store, snapshots, log, snapshot, term, begun: 0 };
-    while script.begun < operations {
-        script.step().await;
+    let mut workload = LogWorkload { rng, marks, store, snapshots, log, snapshot, term, next_sequence: 0 };
+    while workload.next_sequence < operations {
+        workload.step().await;
     }
 }
 
-impl Script {
-    fn begin(&mut self, operation: Operation) -> usize {
-        self.marks.mark(&Mark::Begin { number: self.begun, operation });
-        self.begun += 1;
-        self.begun - 1
+impl LogWorkload {
+    fn mark_start(&mut self, operation: StorageOp) -> usize {
+        self.marks.mark(&ProgressMark::Begin { number: self.next_sequence, operation });
+        self.next_sequence += 1;
+        self.next_sequence - 1
     }
 
-    fn done(&self, number: usize) {
-        self.marks.mark(&Mark::Done { number });
+    fn mark_done(&self, sequence: usize) {
+        self.marks.mark(&ProgressMark::Done { number: sequence });
     }
 
     async fn step(&mut self) {
@@ -155,20 +155,20 @@ impl Script {
         match self.rng.random_range(0..100) {
             0..10 => {
                 self.term += 1;
-                let number = self.begin(Operation::Vote(self.term));
+                let sequence = self.mark_start(StorageOp::Vote(self.term));
                 // A vote for another member takes a different write path.
-                let leader = if self.rng.random() { member() } else { other() };
+                let leader = if self.rng.random() { member() } else { other_member() };
                 self.store.save_vote(&Vote::new(self.term, leader)).await.unwrap();
                 self.log.vote = Some(self.term);
-                self.done(number);
+                self.mark_done(sequence);
             }
             10..60 => self.append().await,
             60..75 => {
                 // Commit any entry after the current commit position.
-                let from = self.log.entries.iter().position(|id| Some(*id) > committed);
-                if let Some(from) = from {
-                    let id = self.log.entries[self.rng.random_range(from..self.log.entries.len())];
-                    self.begin(Operation::Commit(id));
+                let first_uncommitted = self.log.entries.iter().position(|id| Some(*id) > committed);
+                if let Some(first_uncommitted) = first_uncommitted {
+                    let id = self.log.entries[self.rng.random_range(first_uncommitted..self.log.entries.len())];
+                    self.mark_start(StorageOp::Commit(id));
                     self.store.save_committed(Some(log_id(id))).await.unwrap();
                     self.log.committed = Some(id);
                 }
@@ -176,35 +176,36 @@ impl Script {
             75..82 => {
                 let uncommitted = self.log.entries.iter().filter(|id| Some(**id) > committed).count();
                 if uncommitted > 0 {
-                    let kept = self.log.entries.len() - self.rng.random_range(1..=uncommitted);
-                    let behind = kept.checked_sub(1).map(|place| self.log.entries[place]).or(self.log.purged);
-                    let number = self.begin(Operation::TruncateBehind(behind));
-                    self.store.truncate_after(behind.map(log_id)).await.unwrap();
-                    self.log.entries.truncate(kept);
+                    let retained = self.log.entries.len() - self.rng.random_range(1..=uncommitted);
+                    let last_retained =
+                        retained.checked_sub(1).map(|position| self.log.entries[position]).or(self.log.purged);
+                    let sequence = self.mark_start(StorageOp::TruncateBehind(last_retained));
+                    self.store.truncate_after(last_retained.map(log_id)).await.unwrap();
+                    self.log.entries.truncate(retained);
                     self.term += 1;
-                    self.done(number);
+                    self.mark_done(sequence);
                 }
             }
             82..90 => {
-                let upto = committed.filter(|id| Some(id.1) > self.snapshot);
-                if let Some(upto) = upto {
-                    self.save(upto.1);
+                let up_to = committed.filter(|id| Some(id.1) > self.snapshot);
+                if let Some(up_to) = up_to {
+                    self.save_snapshot(up_to.1);
                 }
             }
             90..98 => {
                 let covered = self.log.entries.iter().filter(|id| Some(id.1) <= self.snapshot).count();
                 if covered > 0 {
-                    let upto = self.log.entries[self.rng.random_range(0..covered)];
-                    self.purge(upto).await;
+                    let up_to = self.log.entries[self.rng.random_range(0..covered)];
+                    self.purge(up_to).await;
                 }
             }
             _ => {
                 // Install a snapshot from the leader, which replaces the whole log.
                 let Some((_, index)) = last else { return };
                 // A crash may have persisted the last snapshot but lost the purge that followed it.
-                let upto = (self.term, index.max(self.snapshot.unwrap_or(0)) + self.rng.random_range(1..50));
-                self.save(upto.1);
-                self.purge(upto).await;
+                let up_to = (self.term, index.max(self.snapshot.unwrap_or(0)) + self.rng.random_range(1..50));
+                self.save_snapshot(up_to.1);
+                self.purge(up_to).await;
             }
         }
     }
@@ -214,31 +215,32 @@ impl Script {
         let mut appends = Vec::new();
         for _ in 0..self.rng.random_range(1..=3) {
             let next = self.log.last().map_or(0, |id| id.1 + 1);
-            let ids: Vec<Id> = (next..next + self.rng.random_range(1..=5)).map(|index| (self.term, index)).collect();
+            let ids: Vec<EntryId> =
+                (next..next + self.rng.random_range(1..=5)).map(|index| (self.term, index)).collect();
             self.log.entries.extend(&ids);
-            appends.push((self.begun, ids));
-            self.begun += 1;
+            appends.push((self.next_sequence, ids));
+            self.next_sequence += 1;
         }
-        let append = async |number: usize, ids: Vec<Id>| {
-            self.marks.mark(&Mark::Begin { number, operation: Operation::Append(ids.clone()) });
+        let append = async |sequence: usize, ids: Vec<EntryId>| {
+            self.marks.mark(&ProgressMark::Begin { number: sequence, operation: StorageOp::Append(ids.clone()) });
             self.store.clone().blocking_append(ids.into_iter().map(entry)).await.unwrap();
-            self.done(number);
+            self.mark_done(sequence);
         };
-        join_all(appends.into_iter().map(|(number, ids)| append(number, ids))).await;
+        join_all(appends.into_iter().map(|(sequence, ids)| append(sequence, ids))).await;
     }
 
-    fn save(&mut self, index: u64) {
-        let number = self.begin(Operation::Snapshot(index));
-        self.snapshots.save(&index.to_be_bytes(), &state(index)).unwrap();
+    fn save_snapshot(&mut self, index: u64) {
+        let sequence = self.mark_start(StorageOp::Snapshot(index));
+        self.snapshots.save(&index.to_be_bytes(), &snapshot_data(index)).unwrap();
         self.snapshot = Some(index);
-        self.done(number);
+        self.mark_done(sequence);
     }
 
-    async fn purge(&mut self, upto: Id) {
-        self.begin(Operation::Purge(upto));
-        self.store.purge(log_id(upto)).await.unwrap();
-        self.log.entries.retain(|id| id.1 > upto.1);
-        self.log.purged = Some(upto);
+    async fn purge(&mut self, up_to: EntryId) {
+        self.mark_start(StorageOp::Purge(up_to));
+        self.store.purge(log_id(up_to)).await.unwrap();
+        self.log.entries.retain(|id| id.1 > up_to.1);
+        self.log.purged = Some(up_to);
     }
 }
 
@@ -247,6 +249,6 @@ pub fn member() -> MemberId {
     MemberId { node: NodeId(1), incarnation: Incarnation(7) }
 }
 
-fn other() -> MemberId {
+fn other_member() -> MemberId {
     MemberId { node: NodeId(2), incarnation: Incarnation(7) }
 }

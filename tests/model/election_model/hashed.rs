@@ -16,7 +16,7 @@ impl<T: Hash> Hashed<T> {
 }
 
 impl<T> Hashed<T> {
-    pub fn of(&self) -> &T {
+    pub fn get(&self) -> &T {
         &self.0.1
     }
 }

@@ -4,71 +4,73 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::Term;
-use image_cloud_base::protocol::election::{Campaign, ElectionMessage, Finding, RoundId, Standing};
+use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ProbeVerdict, RoundId};
 use image_cloud_base::protocol::status::Leadership;
 use image_cloud_core::election::{Effect, Election, Input};
 
-use super::raft::{Raft, leader_of};
-use super::world::{BACK_OFF_STEPS, NODES, ROUND_STEPS, index, node};
+use super::raft::{AbstractRaft, leader_for_term};
+use super::world::{BACKOFF_STEPS, NODES, ROUND_STEPS, index_of, node_id};
 
 #[derive(Clone, Copy, Debug)]
-pub enum Promise {
-    AnnouncedOnlyConfirmedAndLatest,
-    LateNewsChangesNothing,
-    BehindIsNeverNominatedTwice,
-    TransferOnlyAfterAgreedDeath,
-    OlderAgreementCountsForNothing,
-    NoNominationOnOneWord,
-    NomineeIsFirstByFrozenLoads,
-    CampaignsAreABackOffApart,
-    HandedOverOnlyToTheCaughtUp,
+pub enum SafetyInvariant {
+    AnnouncementIsConfirmedAndCurrent,
+    StaleInputIsIgnored,
+    LaggingNodeNotRenominated,
+    TransferRequiresConfirmedFailure,
+    StaleAgreementIsIgnored,
+    NominationRequiresQuorum,
+    NomineeHasLowestFrozenLoad,
+    CampaignsRespectBackoff,
+    TransferTargetIsCaughtUp,
 }
 
-impl Promise {
-    pub fn text(self) -> &'static str {
+impl SafetyInvariant {
+    pub fn description(self) -> &'static str {
         match self {
-            Promise::AnnouncedOnlyConfirmedAndLatest => {
-                "Coordinator{term} is announced only for a (term, self) that Raft confirmed and that is still the latest"
+            SafetyInvariant::AnnouncementIsConfirmedAndCurrent => {
+                "Coordinator{term} is announced only for a (term, self) that Raft confirmed and that is still current"
             }
-            Promise::LateNewsChangesNothing => "a late confirmed or refused of an older term changes nothing",
-            Promise::BehindIsNeverNominatedTwice => "a node that is behind is never nominated twice in a row",
-            Promise::TransferOnlyAfterAgreedDeath => {
-                "no campaign by the transfer path unless a majority of voters, the nominee among them, each found this (term, coordinator) gone in this round: by its own probe, or by that coordinator's own word"
+            SafetyInvariant::StaleInputIsIgnored => "a confirmation or rejection from an older term has no effect",
+            SafetyInvariant::LaggingNodeNotRenominated => "a lagging node is never nominated twice in a row",
+            SafetyInvariant::TransferRequiresConfirmedFailure => {
+                "a campaign uses the transfer path only if a majority of voters, including the nominee, each found \
+                 this (term, coordinator) gone in this round, by its own probe or by the coordinator's own report"
             }
-            Promise::OlderAgreementCountsForNothing => {
-                "an agreement about an older (term, coordinator) counts for nothing"
+            SafetyInvariant::StaleAgreementIsIgnored => "an agreement about an older (term, coordinator) is ignored",
+            SafetyInvariant::NominationRequiresQuorum => {
+                "a single node's suspicion never causes a nomination against a responsive coordinator"
             }
-            Promise::NoNominationOnOneWord => {
-                "no nomination on one node's word alone against a coordinator that answers"
+            SafetyInvariant::NomineeHasLowestFrozenLoad => {
+                "a round's nominee ranks first by the loads frozen for its vacancy, which are the same for all \
+                 concurrent callers"
             }
-            Promise::NomineeIsFirstByFrozenLoads => {
-                "the nominee of a round is the first in rank by the loads frozen for its vacancy, which are the same for all who ask at one time"
+            SafetyInvariant::CampaignsRespectBackoff => {
+                "a node's campaigns for one vacancy are at least one backoff apart"
             }
-            Promise::CampaignsAreABackOffApart => {
-                "two campaigns of one node in one vacancy are at least its back-off apart"
+            SafetyInvariant::TransferTargetIsCaughtUp => {
+                "leadership is transferred only to a node that has all committed entries"
             }
-            Promise::HandedOverOnlyToTheCaughtUp => "the lead is offered only to a node that has all that is committed",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sight {
+pub enum CoverageGoal {
     Confirmed,
-    RefusedThenConfirmed,
-    LeastLoadedLed,
-    HandedOver,
-    SpokeAgain,
+    RejectedThenConfirmed,
+    LeastLoadedElected,
+    LeadershipTransferred,
+    HeartbeatsResumed,
 }
 
-impl Sight {
-    pub fn text(self) -> &'static str {
+impl CoverageGoal {
+    pub fn description(self) -> &'static str {
         match self {
-            Sight::Confirmed => "confirmed",
-            Sight::RefusedThenConfirmed => "refused, then confirmed",
-            Sight::LeastLoadedLed => "the least-loaded led",
-            Sight::HandedOver => "a live coordinator handed over",
-            Sight::SpokeAgain => "a coordinator that had fallen silent spoke again",
+            CoverageGoal::Confirmed => "confirmed",
+            CoverageGoal::RejectedThenConfirmed => "rejected, then confirmed",
+            CoverageGoal::LeastLoadedElected => "the least loaded node was elected",
+            CoverageGoal::LeadershipTransferred => "a live coordinator transferred leadership",
+            CoverageGoal::HeartbeatsResumed => "a coordinator resumed heartbeats after suspending them",
         }
     }
 }
@@ -76,96 +78,107 @@ impl Sight {
 type ByNode<T> = BTreeMap<usize, T>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct History {
-    broken: u16,
-    seen: u8,
-    rounds: BTreeMap<RoundId, Round>,
+pub struct ElectionHistory {
+    violations: u16,
+    reached_goals: u8,
+    rounds: BTreeMap<RoundId, RoundRecord>,
     /// The highest term that each node has observed.
-    known: [u64; NODES],
+    highest_terms: [u64; NODES],
     /// The term in which each node last requested a campaign.
-    asked: [Option<Term>; NODES],
+    campaign_terms: [Option<Term>; NODES],
     /// The vacancy and time of each node's last campaign.
-    campaigned: [Option<(Option<Leadership>, u8)>; NODES],
+    last_campaigns: [Option<(Option<Leadership>, u8)>; NODES],
     /// The nominee of each caller's last round, if that nominee's log was behind.
-    behind: [Option<usize>; NODES],
-    refused: [bool; NODES],
+    lagging_nominees: [Option<usize>; NODES],
+    was_rejected: [bool; NODES],
 }
 
 /// The ground truth of one election round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Round {
+struct RoundRecord {
     vacancy: Option<Leadership>,
-    frozen: ByNode<Frozen>,
-    found_gone: BTreeSet<usize>,
+    frozen_loads: ByNode<FrozenLoad>,
+    failure_witnesses: BTreeSet<usize>,
     nominees: Vec<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Frozen {
+struct FrozenLoad {
     load: u32,
     /// When the node's load was first queried, or `None` if the node has crashed since.
-    since: Option<u8>,
+    frozen_at: Option<u8>,
 }
 
-impl History {
-    pub fn is_broken(&self, promise: Promise) -> bool {
-        self.broken & 1 << promise as u16 != 0
+impl ElectionHistory {
+    pub fn is_violated(&self, invariant: SafetyInvariant) -> bool {
+        self.violations & 1 << invariant as u16 != 0
     }
 
-    pub fn break_promise(&mut self, promise: Promise) {
-        self.broken |= 1 << promise as u16;
+    pub fn record_violation(&mut self, invariant: SafetyInvariant) {
+        self.violations |= 1 << invariant as u16;
     }
 
-    pub fn has_seen(&self, sight: Sight) -> bool {
-        self.seen & 1 << sight as u8 != 0
+    pub fn has_reached(&self, goal: CoverageGoal) -> bool {
+        self.reached_goals & 1 << goal as u8 != 0
     }
 
-    pub fn see(&mut self, sight: Sight) {
-        self.seen |= 1 << sight as u8;
+    pub fn record_goal(&mut self, goal: CoverageGoal) {
+        self.reached_goals |= 1 << goal as u8;
     }
 
-    fn demand(&mut self, promise: Promise, kept: bool) {
-        if !kept {
-            self.break_promise(promise);
+    fn require(&mut self, invariant: SafetyInvariant, holds: bool) {
+        if !holds {
+            self.record_violation(invariant);
         }
     }
 
     /// Clears a crashed node's volatile state. The records of its rounds are kept.
-    pub fn forget(&mut self, who: usize) {
-        self.asked[who] = None;
-        self.campaigned[who] = None;
-        self.known[who] = 0;
-        self.behind[who] = None;
-        self.refused[who] = false;
-        self.rounds.values_mut().filter_map(|round| round.frozen.get_mut(&who)).for_each(|frozen| frozen.since = None);
+    pub fn reset_node(&mut self, node_index: usize) {
+        self.campaign_terms[node_index] = None;
+        self.last_campaigns[node_index] = None;
+        self.highest_terms[node_index] = 0;
+        self.lagging_nominees[node_index] = None;
+        self.was_rejected[node_index] = false;
+        self.rounds
+            .values_mut()
+            .filter_map(|round| round.frozen_loads.get_mut(&node_index))
+            .for_each(|frozen| frozen.frozen_at = None);
     }
 
     /// Returns the load that a node must report for `vacancy`. It stays the same for all callers for the duration of a
     /// round.
-    fn freeze(&self, who: usize, vacancy: Option<Leadership>, clock: u8, load: u32) -> Frozen {
-        let of_vacancy = self.rounds.values().filter(|round| round.vacancy == vacancy);
-        let mut before = of_vacancy.filter_map(|round| round.frozen.get(&who));
-        let known = before.find(|frozen| frozen.since.is_some_and(|since| clock - since < ROUND_STEPS));
-        known.copied().unwrap_or(Frozen { load, since: Some(clock) })
+    fn frozen_load(&self, node_index: usize, vacancy: Option<Leadership>, clock: u8, load: u32) -> FrozenLoad {
+        let vacancy_rounds = self.rounds.values().filter(|round| round.vacancy == vacancy);
+        let mut earlier_loads = vacancy_rounds.filter_map(|round| round.frozen_loads.get(&node_index));
+        let existing =
+            earlier_loads.find(|frozen| frozen.frozen_at.is_some_and(|frozen_at| clock - frozen_at < ROUND_STEPS));
+        existing.copied().unwrap_or(FrozenLoad { load, frozen_at: Some(clock) })
     }
 
     /// Records an input before the core processes it: a load query freezes the load, and a probe verdict counts toward
     /// its round.
-    pub fn see_input(&mut self, who: usize, input: &Input, raft: &Raft, clock: u8, loads: &[u32; NODES]) {
+    pub fn record_input(
+        &mut self,
+        node_index: usize,
+        input: &Input,
+        raft: &AbstractRaft,
+        clock: u8,
+        loads: &[u32; NODES],
+    ) {
         match input {
             Input::Received { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
-                let frozen = self.freeze(who, *vacancy, clock, loads[who]);
-                if let Some(known) = self.rounds.get_mut(round) {
-                    known.frozen.entry(who).or_insert(frozen);
-                    let is_callers = vacancy.is_some_and(|vacancy| vacancy.node == round.caller);
-                    if is_callers || leads_no_more(who, *vacancy, raft) {
-                        known.found_gone.insert(who);
+                let frozen = self.frozen_load(node_index, *vacancy, clock, loads[node_index]);
+                if let Some(record) = self.rounds.get_mut(round) {
+                    record.frozen_loads.entry(node_index).or_insert(frozen);
+                    let is_called_by_coordinator = vacancy.is_some_and(|vacancy| vacancy.node == round.caller);
+                    if is_called_by_coordinator || has_stepped_down(node_index, *vacancy, raft) {
+                        record.failure_witnesses.insert(node_index);
                     }
                 }
             }
-            Input::Found { round, finding: Finding::Gone, .. } => {
-                if let Some(known) = self.rounds.get_mut(round) {
-                    known.found_gone.insert(who);
+            Input::Found { round, finding: ProbeVerdict::Gone, .. } => {
+                if let Some(record) = self.rounds.get_mut(round) {
+                    record.failure_witnesses.insert(node_index);
                 }
             }
             _ => {}
@@ -173,101 +186,110 @@ impl History {
     }
 
     /// Returns whether the input is from a term older than the node's highest observed term or its last campaign.
-    pub fn is_late(&self, who: usize, input: &Input) -> bool {
+    pub fn is_stale(&self, node_index: usize, input: &Input) -> bool {
         match input {
-            Input::Raft(view) => view.term.0 < self.known[who],
-            Input::CampaignRefused { term, .. } => self.asked[who].is_some_and(|asked| *term < asked),
+            Input::Raft(view) => view.term.0 < self.highest_terms[node_index],
+            Input::CampaignRefused { term, .. } => {
+                self.campaign_terms[node_index].is_some_and(|campaign_term| *term < campaign_term)
+            }
             _ => false,
         }
     }
 
     /// Records the highest term that a node has observed, from its own Raft or from that term's leader.
-    pub fn hear(&mut self, who: usize, input: &Input) {
+    pub fn record_term(&mut self, node_index: usize, input: &Input) {
         let term = match input {
             Input::Raft(view) => view.term,
             Input::Received { message: ElectionMessage::Coordinator { leadership, .. }, .. } => leadership.term,
             _ => return,
         };
-        self.known[who] = self.known[who].max(term.0);
+        self.highest_terms[node_index] = self.highest_terms[node_index].max(term.0);
     }
 
-    pub fn see_nomination(&mut self, who: usize, before: &Election, after: &Election, raft: &Raft) {
+    pub fn check_nomination(&mut self, node_index: usize, before: &Election, after: &Election, raft: &AbstractRaft) {
         let Some(nomination) = after.nomination() else { return };
-        let was = before.nomination().map(|old| (old.round, old.nominee));
-        if was == Some((nomination.round, nomination.nominee)) {
+        let previous = before.nomination().map(|old| (old.round, old.nominee));
+        if previous == Some((nomination.round, nomination.nominee)) {
             return;
         }
-        let nominee = index(nomination.nominee);
-        let without = nomination.standings.iter().filter(|standing| standing.finding != Finding::Alive).count();
-        self.demand(Promise::NoNominationOnOneWord, without > NODES / 2);
+        let nominee = index_of(nomination.nominee);
+        let failure_reports =
+            nomination.standings.iter().filter(|standing| standing.finding != ProbeVerdict::Alive).count();
+        self.require(SafetyInvariant::NominationRequiresQuorum, failure_reports > NODES / 2);
 
         let Some(round) = self.rounds.get_mut(&nomination.round) else { return };
-        let candidates = candidates(nomination.standings, round);
+        let candidates = ranked_candidates(nomination.standings, round);
         let is_next = candidates.get(round.nominees.len()) == Some(&nominee);
         round.nominees.push(nominee);
         let is_first = round.nominees.len() == 1;
-        self.demand(Promise::NomineeIsFirstByFrozenLoads, is_next);
+        self.require(SafetyInvariant::NomineeHasLowestFrozenLoad, is_next);
 
         if is_first {
-            let is_behind = !raft.could_win(nominee);
-            self.demand(Promise::BehindIsNeverNominatedTwice, !is_behind || self.behind[who] != Some(nominee));
-            self.behind[who] = is_behind.then_some(nominee);
+            let is_lagging = !raft.is_electable(nominee);
+            self.require(
+                SafetyInvariant::LaggingNodeNotRenominated,
+                !is_lagging || self.lagging_nominees[node_index] != Some(nominee),
+            );
+            self.lagging_nominees[node_index] = is_lagging.then_some(nominee);
         }
     }
 
-    pub fn see_effect(
+    pub fn check_effect(
         &mut self,
-        who: usize,
+        node_index: usize,
         core: &Election,
         effect: &Effect,
-        raft: &Raft,
+        raft: &AbstractRaft,
         clock: u8,
         loads: &[u32; NODES],
     ) {
         match effect {
             Effect::Send { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
-                let own = self.freeze(who, *vacancy, clock, loads[who]);
-                self.rounds.entry(*round).or_insert_with(|| Round {
+                let own_load = self.frozen_load(node_index, *vacancy, clock, loads[node_index]);
+                self.rounds.entry(*round).or_insert_with(|| RoundRecord {
                     vacancy: *vacancy,
-                    frozen: ByNode::from([(who, own)]),
-                    found_gone: leads_no_more(who, *vacancy, raft).then_some(who).into_iter().collect(),
+                    frozen_loads: ByNode::from([(node_index, own_load)]),
+                    failure_witnesses: has_stepped_down(node_index, *vacancy, raft)
+                        .then_some(node_index)
+                        .into_iter()
+                        .collect(),
                     nominees: Vec::new(),
                 });
             }
             Effect::Send { message: ElectionMessage::Coordinator { leadership, .. }, .. } => {
-                let is_confirmed =
-                    leader_of(raft, leadership.term) == Some(leadership.node) && leadership.node == node(who);
-                let is_latest = leadership.term.0 >= self.known[who];
-                self.demand(Promise::AnnouncedOnlyConfirmedAndLatest, is_confirmed && is_latest);
-                self.see(Sight::Confirmed);
-                if self.refused[who] {
-                    self.see(Sight::RefusedThenConfirmed);
+                let is_confirmed = leader_for_term(raft, leadership.term) == Some(leadership.node)
+                    && leadership.node == node_id(node_index);
+                let is_latest = leadership.term.0 >= self.highest_terms[node_index];
+                self.require(SafetyInvariant::AnnouncementIsConfirmedAndCurrent, is_confirmed && is_latest);
+                self.record_goal(CoverageGoal::Confirmed);
+                if self.was_rejected[node_index] {
+                    self.record_goal(CoverageGoal::RejectedThenConfirmed);
                 }
-                if loads.iter().all(|load| loads[who] <= *load) {
-                    self.see(Sight::LeastLoadedLed);
+                if loads.iter().all(|load| loads[node_index] <= *load) {
+                    self.record_goal(CoverageGoal::LeastLoadedElected);
                 }
             }
-            Effect::CampaignRefused { .. } => self.refused[who] = true,
-            Effect::SpeakAgain => self.see(Sight::SpokeAgain),
+            Effect::CampaignRefused { .. } => self.was_rejected[node_index] = true,
+            Effect::SpeakAgain => self.record_goal(CoverageGoal::HeartbeatsResumed),
             Effect::HandOver { to, .. } => {
-                self.demand(Promise::HandedOverOnlyToTheCaughtUp, raft.has_all_committed(index(to.node)));
+                self.require(SafetyInvariant::TransferTargetIsCaughtUp, raft.has_all_committed(index_of(to.node)));
             }
             Effect::Campaign { campaign, term, vacancy, .. } => {
-                let last = self.campaigned[who].filter(|(last, _)| last == vacancy);
-                let is_apart = last.is_none_or(|(_, at)| clock - at >= BACK_OFF_STEPS);
-                self.demand(Promise::CampaignsAreABackOffApart, is_apart);
-                self.campaigned[who] = Some((*vacancy, clock));
-                self.asked[who] = Some(*term);
-                if *campaign == Campaign::AgreedDeath {
-                    let in_round = core.nominated_in().and_then(|id| self.rounds.get(&id));
-                    let is_agreed = in_round.is_some_and(|round| {
+                let last = self.last_campaigns[node_index].filter(|(last, _)| last == vacancy);
+                let respects_backoff = last.is_none_or(|(_, at)| clock - at >= BACKOFF_STEPS);
+                self.require(SafetyInvariant::CampaignsRespectBackoff, respects_backoff);
+                self.last_campaigns[node_index] = Some((*vacancy, clock));
+                self.campaign_terms[node_index] = Some(*term);
+                if *campaign == CampaignKind::AgreedDeath {
+                    let nominating_round = core.nominated_in().and_then(|id| self.rounds.get(&id));
+                    let is_agreed = nominating_round.is_some_and(|round| {
                         round.vacancy == *vacancy
-                            && round.found_gone.contains(&who)
-                            && round.found_gone.len() > NODES / 2
+                            && round.failure_witnesses.contains(&node_index)
+                            && round.failure_witnesses.len() > NODES / 2
                     });
-                    self.demand(Promise::TransferOnlyAfterAgreedDeath, is_agreed);
-                    let is_latest = vacancy.is_some_and(|vacancy| vacancy.term.0 >= self.known[who]);
-                    self.demand(Promise::OlderAgreementCountsForNothing, is_latest);
+                    self.require(SafetyInvariant::TransferRequiresConfirmedFailure, is_agreed);
+                    let is_latest = vacancy.is_some_and(|vacancy| vacancy.term.0 >= self.highest_terms[node_index]);
+                    self.require(SafetyInvariant::StaleAgreementIsIgnored, is_latest);
                 }
             }
             _ => {}
@@ -276,26 +298,27 @@ impl History {
 }
 
 /// Returns whether the vacancy refers to this node's own, already ended, leadership.
-fn leads_no_more(who: usize, vacancy: Option<Leadership>, raft: &Raft) -> bool {
-    vacancy.is_some_and(|vacancy| vacancy.node == node(who)) && !raft.leads(who)
+fn has_stepped_down(node_index: usize, vacancy: Option<Leadership>, raft: &AbstractRaft) -> bool {
+    vacancy.is_some_and(|vacancy| vacancy.node == node_id(node_index)) && !raft.is_leader(node_index)
 }
 
 /// Returns the nodes that a round may nominate: those electable according to its standings, sorted by their actual
 /// frozen loads.
-fn candidates(standings: &[Standing], round: &Round) -> Vec<usize> {
-    let is_electable =
-        |standing: &&Standing| standings.iter().filter(|other| other.last_log <= standing.last_log).count() > NODES / 2;
-    let still_leads = |standing: &&Standing| {
+fn ranked_candidates(standings: &[CandidateStatus], round: &RoundRecord) -> Vec<usize> {
+    let is_electable = |standing: &&CandidateStatus| {
+        standings.iter().filter(|other| other.last_log <= standing.last_log).count() > NODES / 2
+    };
+    let is_incumbent = |standing: &&CandidateStatus| {
         // A coordinator that reports its Raft as unresponsive is stuck in a leadership transfer and cannot campaign.
-        matches!(standing.finding, Finding::Alive | Finding::RaftSilent)
+        matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
             && round.vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node)
     };
     let mut candidates: Vec<usize> = standings
         .iter()
         .filter(is_electable)
-        .filter(|standing| !still_leads(standing))
-        .map(|standing| index(standing.member.node))
+        .filter(|standing| !is_incumbent(standing))
+        .map(|standing| index_of(standing.member.node))
         .collect();
-    candidates.sort_by_key(|who| (round.frozen.get(who).map(|frozen| frozen.load), *who));
+    candidates.sort_by_key(|node_index| (round.frozen_loads.get(node_index).map(|frozen| frozen.load), *node_index));
     candidates
 }

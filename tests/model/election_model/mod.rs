@@ -11,14 +11,14 @@ mod world;
 
 use std::time::{Duration, Instant};
 
-use image_cloud_core::election::Rule;
+use image_cloud_core::election::ElectionRule;
 use stateright::{Checker, HasDiscoveries, Model};
 
-use history::{Promise, Sight};
-use world::{Coordinator, Scenario, Views};
+use history::{CoverageGoal, SafetyInvariant};
+use world::{CoordinatorState, Scenario, ViewDelivery};
 
 /// Time limit per search. `is_done` is also true after a timeout, so the test checks the elapsed time instead.
-const CAP: Duration = Duration::from_secs(1800);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Scenarios that plain `cargo test` skips.
 const SLOW_SCENARIOS: [&str; 3] = [
@@ -34,7 +34,7 @@ fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> Scenario {
         name,
         loads: [10, 20, 30],
         logs: [5, 5, 5],
-        coordinator: Coordinator::Dead,
+        coordinator: CoordinatorState::Dead,
         steps: [0, steps[0], steps[1]],
         crashes: 0,
         restarts: 0,
@@ -43,26 +43,27 @@ fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> Scenario {
         false_suspicions: 0,
         campaigns: 2,
         appends: 1,
-        hand_overs: 0,
-        views: Views::AtOnce,
-        broken: None,
-        sights: &[Sight::Confirmed, Sight::LeastLoadedLed],
+        transfers: 0,
+        view_delivery: ViewDelivery::Immediate,
+        disabled_rule: None,
+        goals: &[CoverageGoal::Confirmed, CoverageGoal::LeastLoadedElected],
     }
 }
 
 /// A scenario in which the coordinator (node 1) is alive and much more loaded than the others.
-fn much_more_loaded(name: &'static str) -> Scenario {
+fn coordinator_overloaded(name: &'static str) -> Scenario {
     Scenario {
         loads: [300, 10, 20],
-        coordinator: Coordinator::Alive,
+        coordinator: CoordinatorState::Alive,
         steps: [2, 1, 1],
-        hand_overs: 2,
-        sights: &[Sight::Confirmed, Sight::HandedOver],
+        transfers: 2,
+        goals: &[CoverageGoal::Confirmed, CoverageGoal::LeadershipTransferred],
         ..coordinator_dead(name, [1, 1])
     }
 }
 
-const ALL_SIGHTS: &[Sight] = &[Sight::Confirmed, Sight::RefusedThenConfirmed, Sight::LeastLoadedLed];
+const ELECTION_GOALS: &[CoverageGoal] =
+    &[CoverageGoal::Confirmed, CoverageGoal::RejectedThenConfirmed, CoverageGoal::LeastLoadedElected];
 
 /// Reduced scenarios for every test run, which take seconds even in debug builds. Each node gets one clock step and
 /// there is one campaign. Appends occur only where a transfer target has to catch up.
@@ -73,26 +74,26 @@ fn short_scenarios() -> Vec<Scenario> {
         "two false suspicions",
         "anybody crashes while the coordinator hands over",
     ];
-    let short = |scenario: Scenario| Scenario {
+    let reduce = |scenario: Scenario| Scenario {
         steps: scenario.steps.map(|steps| steps.min(1)),
         campaigns: 1,
-        appends: scenario.appends.min(scenario.hand_overs),
+        appends: scenario.appends.min(scenario.transfers),
         // A rejected node retries only after its backoff, which needs more steps.
-        sights: if scenario.sights == ALL_SIGHTS {
-            &[Sight::Confirmed, Sight::LeastLoadedLed]
+        goals: if scenario.goals == ELECTION_GOALS {
+            &[CoverageGoal::Confirmed, CoverageGoal::LeastLoadedElected]
         } else {
-            scenario.sights
+            scenario.goals
         },
         ..scenario
     };
-    scenarios().into_iter().filter(|scenario| !TOO_LARGE.contains(&scenario.name)).map(short).collect()
+    full_scenarios().into_iter().filter(|scenario| !TOO_LARGE.contains(&scenario.name)).map(reduce).collect()
 }
 
 /// The scenarios at full size.
-fn scenarios() -> Vec<Scenario> {
+fn full_scenarios() -> Vec<Scenario> {
     vec![
-        Scenario { loads: [0, 0, 0], sights: ALL_SIGHTS, ..coordinator_dead("equal loads", [2, 1]) },
-        Scenario { load_changes: 1, sights: ALL_SIGHTS, ..coordinator_dead("a load changes", [2, 1]) },
+        Scenario { loads: [0, 0, 0], goals: ELECTION_GOALS, ..coordinator_dead("equal loads", [2, 1]) },
+        Scenario { load_changes: 1, goals: ELECTION_GOALS, ..coordinator_dead("a load changes", [2, 1]) },
         Scenario {
             duplicates: 1,
             load_changes: 1,
@@ -100,51 +101,54 @@ fn scenarios() -> Vec<Scenario> {
         },
         Scenario {
             logs: [6, 5, 6],
-            sights: &[Sight::Confirmed],
+            goals: &[CoverageGoal::Confirmed],
             ..coordinator_dead("the least-loaded is behind", [2, 2])
         },
-        Scenario { views: Views::LateAndInAnyOrder, ..coordinator_dead("Raft's word comes late", [1, 1]) },
         Scenario {
-            coordinator: Coordinator::Alive,
+            view_delivery: ViewDelivery::DelayedAndReordered,
+            ..coordinator_dead("Raft's word comes late", [1, 1])
+        },
+        Scenario {
+            coordinator: CoordinatorState::Alive,
             false_suspicions: 1,
-            sights: &[],
+            goals: &[],
             ..coordinator_dead("one false suspicion", [3, 3])
         },
         Scenario {
-            coordinator: Coordinator::Alive,
+            coordinator: CoordinatorState::Alive,
             false_suspicions: 2,
             campaigns: 1,
-            sights: &[Sight::Confirmed],
+            goals: &[CoverageGoal::Confirmed],
             ..coordinator_dead("two false suspicions", [0, 0])
         },
-        Scenario { coordinator: Coordinator::Alive, crashes: 1, ..coordinator_dead("anybody crashes", [1, 1]) },
+        Scenario { coordinator: CoordinatorState::Alive, crashes: 1, ..coordinator_dead("anybody crashes", [1, 1]) },
         Scenario {
-            coordinator: Coordinator::Deaf,
+            coordinator: CoordinatorState::SendOnly,
             steps: [1, 1, 0],
             campaigns: 1,
             appends: 0,
-            sights: &[Sight::Confirmed, Sight::SpokeAgain],
+            goals: &[CoverageGoal::Confirmed, CoverageGoal::HeartbeatsResumed],
             ..coordinator_dead("the coordinator is heard and hears nobody", [0, 0])
         },
         Scenario { crashes: 1, restarts: 1, ..coordinator_dead("anybody crashes and restarts", [0, 0]) },
         Scenario {
             loads: [10, 10, 20],
             logs: [6, 5, 5],
-            coordinator: Coordinator::Unconfirmed,
+            coordinator: CoordinatorState::Unacknowledged,
             appends: 0,
-            sights: &[Sight::Confirmed, Sight::HandedOver],
-            ..much_more_loaded("nobody confirms the coordinator's entries")
+            goals: &[CoverageGoal::Confirmed, CoverageGoal::LeadershipTransferred],
+            ..coordinator_overloaded("nobody confirms the coordinator's entries")
         },
         Scenario {
             logs: [6, 5, 6],
-            sights: &[Sight::Confirmed, Sight::HandedOver],
-            ..much_more_loaded("a live coordinator hands over, the least-loaded is behind")
+            goals: &[CoverageGoal::Confirmed, CoverageGoal::LeadershipTransferred],
+            ..coordinator_overloaded("a live coordinator hands over, the least-loaded is behind")
         },
         Scenario {
             crashes: 1,
             steps: [1, 0, 0],
             campaigns: 1,
-            ..much_more_loaded("anybody crashes while the coordinator hands over")
+            ..coordinator_overloaded("anybody crashes while the coordinator hands over")
         },
     ]
 }
@@ -152,15 +156,15 @@ fn scenarios() -> Vec<Scenario> {
 /// Scenarios that take minutes to check.
 fn large_scenarios() -> Vec<Scenario> {
     vec![
-        Scenario { sights: ALL_SIGHTS, ..coordinator_dead("more time", [3, 3]) },
+        Scenario { goals: ELECTION_GOALS, ..coordinator_dead("more time", [3, 3]) },
         Scenario {
-            coordinator: Coordinator::Deaf,
+            coordinator: CoordinatorState::SendOnly,
             steps: [1, 1, 1],
-            sights: &[Sight::Confirmed, Sight::SpokeAgain],
+            goals: &[CoverageGoal::Confirmed, CoverageGoal::HeartbeatsResumed],
             ..coordinator_dead("the coordinator is heard and hears nobody, with time", [1, 1])
         },
         Scenario {
-            coordinator: Coordinator::Alive,
+            coordinator: CoordinatorState::Alive,
             crashes: 1,
             restarts: 1,
             ..coordinator_dead("anybody crashes and restarts, with time", [1, 0])
@@ -168,76 +172,90 @@ fn large_scenarios() -> Vec<Scenario> {
     ]
 }
 
-#[expect(clippy::disallowed_methods, reason = "the search itself is timed, nothing in it")]
-fn check(scenario: Scenario) -> usize {
+#[expect(clippy::disallowed_methods, reason = "times the search itself; the model uses no real clock")]
+fn check_scenario(scenario: Scenario) -> usize {
     let name = scenario.name;
     let started = Instant::now();
     // Use DFS: BFS finds the same states but queues millions of them, using gigabytes of memory.
-    let checker = scenario.checker().threads(2).timeout(CAP).spawn_dfs().join();
+    let checker = scenario.checker().threads(2).timeout(SEARCH_TIMEOUT).spawn_dfs().join();
     let (elapsed, states) = (started.elapsed(), checker.unique_state_count());
     println!("{name}: {states} states, depth {}, {:.1} s", checker.max_depth(), elapsed.as_secs_f64());
-    assert!(elapsed < CAP, "{name}: the search was cut after {states} states");
+    assert!(elapsed < SEARCH_TIMEOUT, "{name}: the search timed out after {states} states");
     checker.assert_properties();
     states
 }
 
 /// Every invariant holds in every state, every coverage goal is reached, and every search is exhaustive.
 #[test]
-fn the_election_keeps_its_promises() {
-    let only = std::env::var("SCENARIO").ok();
+fn election_invariants_hold() {
+    let name_filter = std::env::var("SCENARIO").ok();
     let is_full = std::env::var("MODEL").is_ok_and(|model| model == "full");
-    let mut scenarios = if is_full { [scenarios(), large_scenarios()].concat() } else { short_scenarios() };
-    if only.is_none() && std::env::var("MODEL").is_err() {
+    let mut scenarios = if is_full { [full_scenarios(), large_scenarios()].concat() } else { short_scenarios() };
+    if name_filter.is_none() && std::env::var("MODEL").is_err() {
         scenarios.retain(|scenario| !SLOW_SCENARIOS.contains(&scenario.name));
     }
-    scenarios.retain(|scenario| only.as_ref().is_none_or(|only| scenario.name == only));
-    let largest = scenarios.into_iter().map(check).max();
-    let enough = if is_full { 1_000_000 } else { 20_000 };
-    assert!(only.is_some() || largest >= Some(enough), "the largest search had {largest:?} states");
+    scenarios.retain(|scenario| name_filter.as_ref().is_none_or(|name_filter| scenario.name == name_filter));
+    let largest = scenarios.into_iter().map(check_scenario).max();
+    let min_states = if is_full { 1_000_000 } else { 20_000 };
+    assert!(name_filter.is_some() || largest >= Some(min_states), "the largest search covered only {largest:?} states");
 }
 
 /// Mutation test: disabling a rule of the core violates the invariant that it protects.
 #[test]
-fn every_broken_rule_is_noticed() {
-    let dead = |rule| Scenario { broken: Some(rule), sights: &[], ..coordinator_dead("mutant", [2, 2]) };
-    let alive = |rule| Scenario { coordinator: Coordinator::Alive, false_suspicions: 1, ..dead(rule) };
+fn every_rule_mutation_is_detected() {
+    let dead_mutant = |rule| Scenario { disabled_rule: Some(rule), goals: &[], ..coordinator_dead("mutant", [2, 2]) };
+    let live_mutant =
+        |rule| Scenario { coordinator: CoordinatorState::Alive, false_suspicions: 1, ..dead_mutant(rule) };
     let mutants = [
-        (Rule::AnnounceConfirmed, Promise::AnnouncedOnlyConfirmedAndLatest, dead(Rule::AnnounceConfirmed)),
         (
-            Rule::CompareTerms,
-            Promise::LateNewsChangesNothing,
-            Scenario { views: Views::LateAndInAnyOrder, ..dead(Rule::CompareTerms) },
+            ElectionRule::AnnounceConfirmed,
+            SafetyInvariant::AnnouncementIsConfirmedAndCurrent,
+            dead_mutant(ElectionRule::AnnounceConfirmed),
         ),
         (
-            Rule::CheckLogs,
-            Promise::BehindIsNeverNominatedTwice,
-            Scenario { logs: [6, 5, 6], steps: [0, 5, 0], ..dead(Rule::CheckLogs) },
+            ElectionRule::CompareTerms,
+            SafetyInvariant::StaleInputIsIgnored,
+            Scenario { view_delivery: ViewDelivery::DelayedAndReordered, ..dead_mutant(ElectionRule::CompareTerms) },
         ),
         (
-            Rule::FreezeLoads,
-            Promise::NomineeIsFirstByFrozenLoads,
-            Scenario { load_changes: 1, ..dead(Rule::FreezeLoads) },
+            ElectionRule::CheckLogs,
+            SafetyInvariant::LaggingNodeNotRenominated,
+            Scenario { logs: [6, 5, 6], steps: [0, 5, 0], ..dead_mutant(ElectionRule::CheckLogs) },
         ),
-        (Rule::BackOff, Promise::CampaignsAreABackOffApart, dead(Rule::BackOff)),
-        (Rule::AgreeOnDeath, Promise::NoNominationOnOneWord, alive(Rule::AgreeOnDeath)),
-        (Rule::ThisLeadership, Promise::OlderAgreementCountsForNothing, dead(Rule::ThisLeadership)),
         (
-            Rule::HandOverToCaughtUp,
-            Promise::HandedOverOnlyToTheCaughtUp,
+            ElectionRule::FreezeLoads,
+            SafetyInvariant::NomineeHasLowestFrozenLoad,
+            Scenario { load_changes: 1, ..dead_mutant(ElectionRule::FreezeLoads) },
+        ),
+        (ElectionRule::BackOff, SafetyInvariant::CampaignsRespectBackoff, dead_mutant(ElectionRule::BackOff)),
+        (
+            ElectionRule::AgreeOnDeath,
+            SafetyInvariant::NominationRequiresQuorum,
+            live_mutant(ElectionRule::AgreeOnDeath),
+        ),
+        (
+            ElectionRule::ThisLeadership,
+            SafetyInvariant::StaleAgreementIsIgnored,
+            dead_mutant(ElectionRule::ThisLeadership),
+        ),
+        (
+            ElectionRule::HandOverToCaughtUp,
+            SafetyInvariant::TransferTargetIsCaughtUp,
             Scenario {
-                broken: Some(Rule::HandOverToCaughtUp),
+                disabled_rule: Some(ElectionRule::HandOverToCaughtUp),
                 logs: [6, 5, 6],
-                sights: &[],
-                ..much_more_loaded("mutant")
+                goals: &[],
+                ..coordinator_overloaded("mutant")
             },
         ),
     ];
-    for (rule, promise, scenario) in mutants {
-        let noticed = HasDiscoveries::AnyOf([promise.text()].into());
-        let checker = scenario.checker().threads(2).timeout(CAP).finish_when(noticed).spawn_bfs().join();
+    for (rule, invariant, scenario) in mutants {
+        let stop_condition = HasDiscoveries::AnyOf([invariant.description()].into());
+        let checker =
+            scenario.checker().threads(2).timeout(SEARCH_TIMEOUT).finish_when(stop_condition).spawn_bfs().join();
         let states = checker.unique_state_count();
-        let path = checker.discovery(promise.text());
-        assert!(path.is_some(), "{rule:?} is broken, and nobody noticed in {states} states");
-        println!("{rule:?} broken: noticed after {states} states");
+        let counterexample = checker.discovery(invariant.description());
+        assert!(counterexample.is_some(), "disabling {rule:?} was not detected in {states} states");
+        println!("disabling {rule:?} was detected after {states} states");
     }
 }

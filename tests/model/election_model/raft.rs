@@ -4,59 +4,63 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{LogPosition, NodeId, Term};
-use image_cloud_base::protocol::election::Campaign;
+use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_core::election::RaftView;
 
-use super::world::{NODES, member, members, node};
+use super::world::{NODES, member, members, node_id};
 
 /// Each node's durable state, and the leader of each term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Raft {
-    pub disks: [Disk; NODES],
+pub struct AbstractRaft {
+    pub nodes: [RaftNodeState; NODES],
     pub leaders: BTreeMap<u64, usize>,
 }
 
 /// A node's durable state, and the leader that it follows in its current term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Disk {
+pub struct RaftNodeState {
     pub term: u64,
     voted_for: Option<usize>,
-    pub follows: Option<usize>,
+    pub current_leader: Option<usize>,
     pub log: LogPosition,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Outcome {
+pub enum CampaignOutcome {
     Won,
-    Refused,
+    Rejected,
 }
 
-impl Raft {
+impl AbstractRaft {
     /// Creates a state in which node 0 leads term 1 and the logs have the given lengths.
-    pub fn led_by_the_first(lengths: [u64; NODES]) -> Self {
-        let disk =
-            |length| Disk { term: 1, voted_for: Some(0), follows: Some(0), log: LogPosition { term: Term(1), length } };
-        Raft { disks: lengths.map(disk), leaders: BTreeMap::from([(1, 0)]) }
+    pub fn with_first_node_leading(lengths: [u64; NODES]) -> Self {
+        let state = |length| RaftNodeState {
+            term: 1,
+            voted_for: Some(0),
+            current_leader: Some(0),
+            log: LogPosition { term: Term(1), length },
+        };
+        AbstractRaft { nodes: lengths.map(state), leaders: BTreeMap::from([(1, 0)]) }
     }
 
-    pub fn view(&self, of: usize) -> RaftView {
-        let disk = &self.disks[of];
+    pub fn view(&self, node_index: usize) -> RaftView {
+        let state = &self.nodes[node_index];
         RaftView {
-            term: Term(disk.term),
-            leader: disk.follows.map(node),
-            last_log: disk.log,
+            term: Term(state.term),
+            leader: state.current_leader.map(node_id),
+            last_log: state.log,
             voters: members().to_vec(),
             ..RaftView::default()
         }
     }
 
-    /// Like [`Raft::view`], but includes the leader's match indexes. Used only in scenarios with leadership transfers,
+    /// Like [`AbstractRaft::view`], but includes the leader's match indexes. Used only in scenarios with leadership transfers,
     /// because it greatly enlarges the state space.
-    pub fn view_with_logs(&self, of: usize) -> RaftView {
-        let mut view = self.view(of);
-        if self.leads(of) {
-            view.matched = (0..NODES).map(|who| (member(who), self.disks[who].log)).collect();
-            let mut lengths = self.disks.clone().map(|disk| disk.log.length);
+    pub fn view_with_match_indexes(&self, node_index: usize) -> RaftView {
+        let mut view = self.view(node_index);
+        if self.is_leader(node_index) {
+            view.matched = (0..NODES).map(|node_index| (member(node_index), self.nodes[node_index].log)).collect();
+            let mut lengths = self.nodes.clone().map(|state| state.log.length);
             lengths.sort_unstable();
             view.commit = lengths[NODES - (NODES / 2 + 1)];
         }
@@ -64,78 +68,86 @@ impl Raft {
     }
 
     /// Returns whether the node is guaranteed to have all committed entries, i.e. every entry that is on a majority.
-    pub fn has_all_committed(&self, who: usize) -> bool {
-        self.could_win(who)
+    pub fn has_all_committed(&self, node_index: usize) -> bool {
+        self.is_electable(node_index)
     }
 
-    pub fn leads(&self, who: usize) -> bool {
-        self.disks[who].follows == Some(who)
+    pub fn is_leader(&self, node_index: usize) -> bool {
+        self.nodes[node_index].current_leader == Some(node_index)
     }
 
     /// Returns whether the node's log is at least as up to date as a majority's, based on the actual logs.
-    pub fn could_win(&self, who: usize) -> bool {
-        let covered = self.disks.iter().filter(|disk| disk.log <= self.disks[who].log).count();
-        covered > NODES / 2
+    pub fn is_electable(&self, node_index: usize) -> bool {
+        let not_ahead = self.nodes.iter().filter(|state| state.log <= self.nodes[node_index].log).count();
+        not_ahead > NODES / 2
     }
 
-    pub fn forget_leader(&mut self, who: usize) {
-        self.disks[who].follows = None;
+    pub fn clear_leader(&mut self, node_index: usize) {
+        self.nodes[node_index].current_leader = None;
     }
 
-    /// Requests votes for `candidate` from the voters in `reached`. Voters in `leases` are still in contact with their
+    /// Requests votes for `candidate` from the voters in `reachable`. Voters in `leased_voters` are still in contact with their
     /// leader and reject pre-votes.
-    pub fn campaign(&mut self, candidate: usize, how: Campaign, reached: &[usize], leases: &[usize]) -> Outcome {
-        let log = self.disks[candidate].log;
+    pub fn campaign(
+        &mut self,
+        candidate: usize,
+        kind: CampaignKind,
+        reachable: &[usize],
+        leased_voters: &[usize],
+    ) -> CampaignOutcome {
+        let log = self.nodes[candidate].log;
         let majority = NODES / 2 + 1;
-        if how == Campaign::PreVote {
+        if kind == CampaignKind::PreVote {
             let would_grant = |voter: &&usize| {
-                let disk = &self.disks[**voter];
-                !leases.contains(voter) && disk.log <= log && disk.term <= self.disks[candidate].term + 1
+                let state = &self.nodes[**voter];
+                !leased_voters.contains(voter) && state.log <= log && state.term <= self.nodes[candidate].term + 1
             };
-            if leases.contains(&candidate) || 1 + reached.iter().filter(would_grant).count() < majority {
-                return Outcome::Refused;
+            if leased_voters.contains(&candidate) || 1 + reachable.iter().filter(would_grant).count() < majority {
+                return CampaignOutcome::Rejected;
             }
         }
-        let term = self.disks[candidate].term + 1;
-        self.disks[candidate] = Disk { term, voted_for: Some(candidate), follows: None, log };
+        let term = self.nodes[candidate].term + 1;
+        self.nodes[candidate] = RaftNodeState { term, voted_for: Some(candidate), current_leader: None, log };
         let mut votes = 1;
-        for voter in reached {
-            let disk = &mut self.disks[*voter];
-            if disk.term < term {
-                *disk = Disk { term, voted_for: None, follows: None, log: disk.log };
+        for voter in reachable {
+            let state = &mut self.nodes[*voter];
+            if state.term < term {
+                *state = RaftNodeState { term, voted_for: None, current_leader: None, log: state.log };
             }
-            let may_vote = disk.term == term && disk.voted_for.is_none_or(|vote| vote == candidate);
-            if may_vote && disk.log <= log {
-                disk.voted_for = Some(candidate);
+            let may_vote = state.term == term && state.voted_for.is_none_or(|vote| vote == candidate);
+            if may_vote && state.log <= log {
+                state.voted_for = Some(candidate);
                 votes += 1;
             }
         }
         if votes < majority {
-            return Outcome::Refused;
+            return CampaignOutcome::Rejected;
         }
-        let other = self.leaders.insert(term, candidate);
-        assert!(other.is_none(), "the model of Raft is wrong: two leaders in term {term}");
+        let previous_leader = self.leaders.insert(term, candidate);
+        assert!(previous_leader.is_none(), "bug in the Raft model: two leaders in term {term}");
         let length = log.length + 1;
-        self.disks[candidate].follows = Some(candidate);
-        self.disks[candidate].log = LogPosition { term: Term(term), length };
-        Outcome::Won
+        self.nodes[candidate].current_leader = Some(candidate);
+        self.nodes[candidate].log = LogPosition { term: Term(term), length };
+        CampaignOutcome::Won
     }
 
     /// Replicates the leader's log to a follower, or makes the leader step down if the follower has a higher term.
     /// Returns the node whose view changed.
     pub fn append(&mut self, leader: usize, to: usize) -> Option<usize> {
-        let (from, follower) = (self.disks[leader].clone(), self.disks[to].clone());
-        if follower.term > from.term {
-            self.disks[leader] = Disk { term: follower.term, voted_for: None, follows: None, log: from.log };
+        let (leader_state, follower) = (self.nodes[leader].clone(), self.nodes[to].clone());
+        if follower.term > leader_state.term {
+            self.nodes[leader] =
+                RaftNodeState { term: follower.term, voted_for: None, current_leader: None, log: leader_state.log };
             return Some(leader);
         }
-        let voted_for = if follower.term == from.term { follower.voted_for } else { None };
-        self.disks[to] = Disk { term: from.term, voted_for, follows: Some(leader), log: from.log };
-        (self.disks[to] != follower).then_some(to)
+        let voted_for = if follower.term == leader_state.term { follower.voted_for } else { None };
+        self.nodes[to] =
+            RaftNodeState { term: leader_state.term, voted_for, current_leader: Some(leader), log: leader_state.log };
+        (self.nodes[to] != follower).then_some(to)
     }
 }
 
 /// Returns the leader of a term as a node ID. The model itself indexes nodes from 0.
-pub fn leader_of(raft: &Raft, term: Term) -> Option<NodeId> {
-    raft.leaders.get(&term.0).copied().map(node)
+pub fn leader_for_term(raft: &AbstractRaft, term: Term) -> Option<NodeId> {
+    raft.leaders.get(&term.0).copied().map(node_id)
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use image_cloud_base::id::{Incarnation, Load, LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{Campaign, Cause, ElectionMessage, Finding, Heartbeat};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, Heartbeat, ProbeVerdict};
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::Moment;
-use image_cloud_core::election::{Effect, Election, Input, RaftView, Rule, Settings};
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::election::{Effect, Election, ElectionRule, Input, RaftView, Settings};
 use stateright::{Model, Property};
 
 use super::hashed::Hashed;
-use super::history::{History, Promise, Sight};
-use super::raft::{Outcome, Raft};
+use super::history::{CoverageGoal, ElectionHistory, SafetyInvariant};
+use super::raft::{AbstractRaft, CampaignOutcome};
 
 pub const NODES: usize = 3;
 
@@ -24,7 +24,7 @@ const STEP_MS: u64 = 10;
 pub const ROUND_STEPS: u8 = 1;
 
 /// Campaign backoff, in steps. Longer than one step, so that ignoring it is detectable.
-pub const BACK_OFF_STEPS: u8 = 2;
+pub const BACKOFF_STEPS: u8 = 2;
 
 /// The initial state of a search, and a budget for each kind of action.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub struct Scenario {
     pub loads: [u32; NODES],
     pub logs: [u64; NODES],
     /// Initial state of the coordinator (node 1).
-    pub coordinator: Coordinator,
+    pub coordinator: CoordinatorState,
     pub steps: [u8; NODES],
     pub crashes: u8,
     pub restarts: u8,
@@ -43,53 +43,53 @@ pub struct Scenario {
     pub campaigns: u8,
     pub appends: u8,
     /// Maximum number of leadership transfer attempts. 0 disables load-based transfers.
-    pub hand_overs: u8,
-    pub views: Views,
-    pub broken: Option<Rule>,
+    pub transfers: u8,
+    pub view_delivery: ViewDelivery,
+    pub disabled_rule: Option<ElectionRule>,
     /// Goals that some state must reach, so that the invariants do not hold vacuously.
-    pub sights: &'static [Sight],
+    pub goals: &'static [CoverageGoal],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Coordinator {
+pub enum CoordinatorState {
     Alive,
     Dead,
     /// Running and able to send, but unable to receive.
-    Deaf,
+    SendOnly,
     /// Running and reachable, but no node acknowledges its last entry.
-    Unconfirmed,
+    Unacknowledged,
 }
 
 /// How Raft state changes are delivered to the election core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Views {
-    AtOnce,
-    LateAndInAnyOrder,
+pub enum ViewDelivery {
+    Immediate,
+    DelayedAndReordered,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Envelope {
     Message { from: usize, to: usize, message: ElectionMessage },
     View { to: usize, view: RaftView },
-    Refusal { to: usize, term: Term },
-    HandOverRefusal { to: usize, term: Term },
+    CampaignRejected { to: usize, term: Term },
+    TransferRejected { to: usize, term: Term },
 }
 
 impl Envelope {
-    fn to(&self) -> usize {
+    fn recipient(&self) -> usize {
         match self {
             Envelope::Message { to, .. }
             | Envelope::View { to, .. }
-            | Envelope::Refusal { to, .. }
-            | Envelope::HandOverRefusal { to, .. } => *to,
+            | Envelope::CampaignRejected { to, .. }
+            | Envelope::TransferRejected { to, .. } => *to,
         }
     }
 }
 
 /// A campaign that has been requested but not yet run by Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Asked {
-    how: Campaign,
+pub struct PendingCampaign {
+    kind: CampaignKind,
     term: Term,
 }
 
@@ -104,28 +104,28 @@ pub struct Budget {
     false_suspicions: u8,
     campaigns: u8,
     appends: u8,
-    hand_overs: u8,
+    transfers: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct World {
+pub struct ModelState {
     /// `None` for a crashed node.
     pub cores: [Option<Hashed<Election>>; NODES],
     pub clocks: [u8; NODES],
     pub loads: [u32; NODES],
-    pub raft: Raft,
-    asked: [Option<Asked>; NODES],
+    pub raft: AbstractRaft,
+    pending_campaigns: [Option<PendingCampaign>; NODES],
     /// The target and term of each node's requested but not yet attempted leadership transfer.
-    giving: [Option<(usize, Term)>; NODES],
+    pending_transfers: [Option<(usize, Term)>; NODES],
     network: BTreeSet<Hashed<Envelope>>,
     /// `(observer, node)` pairs where the node is running but the observer receives no heartbeats from it.
-    cut: BTreeSet<(usize, usize)>,
+    cut_links: BTreeSet<(usize, usize)>,
     /// Whether cut network links also drop election messages.
-    loses: bool,
+    drops_on_cut: bool,
     /// Whether each node has suspended the messages that assert its leadership.
-    silent: [bool; NODES],
+    is_muted: [bool; NODES],
     budget: Budget,
-    pub history: History,
+    pub history: ElectionHistory,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -142,45 +142,45 @@ pub enum Action {
         observer: usize,
         node: usize,
     },
-    RaftDecides {
+    RunCampaign {
         candidate: usize,
-        reached: Vec<usize>,
+        reachable: Vec<usize>,
     },
     Append {
         leader: usize,
         to: usize,
     },
     /// Raft attempts the transfer. The target either is not ready, or campaigns and reaches the given nodes.
-    RaftHandsOver {
+    RunTransfer {
         leader: usize,
-        reached: Vec<usize>,
+        reachable: Vec<usize>,
     },
     /// The transfer message is lost.
-    HandOverGetsLost(usize),
+    DropTransfer(usize),
     Crash(usize),
     Restart(usize),
     ChangeLoad(usize),
 }
 
-pub fn node(index: usize) -> NodeId {
+pub fn node_id(index: usize) -> NodeId {
     NodeId(index as u16 + 1)
 }
 
-pub fn index(node: NodeId) -> usize {
+pub fn index_of(node: NodeId) -> usize {
     usize::from(node.0) - 1
 }
 
 pub fn member(index: usize) -> MemberId {
-    MemberId { node: node(index), incarnation: Incarnation(0) }
+    MemberId { node: node_id(index), incarnation: Incarnation(0) }
 }
 
 pub fn members() -> [MemberId; NODES] {
     [0, 1, 2].map(member)
 }
 
-fn heartbeat(who: usize) -> Heartbeat {
+fn heartbeat(node_index: usize) -> Heartbeat {
     Heartbeat {
-        member: member(who),
+        member: member(node_index),
         sequence: 0,
         state: NodeState::Active,
         load: Load::default(),
@@ -195,14 +195,14 @@ fn heartbeat(who: usize) -> Heartbeat {
 }
 
 impl Scenario {
-    fn settings(&self, me: usize) -> Settings {
+    fn settings(&self, node_index: usize) -> Settings {
         let steps = |count: u64| Duration::from_millis(count * STEP_MS);
         Settings {
             suspicion: steps(1),
             round_timeout: steps(u64::from(ROUND_STEPS)),
             nominee_timeout: steps(1),
             lease: steps(1),
-            back_off: steps(u64::from(BACK_OFF_STEPS)),
+            back_off: steps(u64::from(BACKOFF_STEPS)),
             jitter: Duration::ZERO,
             quick_retry: steps(1),
             quick_retries: 1,
@@ -211,113 +211,122 @@ impl Scenario {
             catch_up: Duration::ZERO,
             hand_over: steps(1),
             hand_over_hold: Duration::ZERO,
-            hand_over_cool_down: if self.hand_overs > 0 { Duration::ZERO } else { Duration::from_micros(u64::MAX) },
-            broken: self.broken.into_iter().collect(),
-            ..Settings::new(member(me), members().map(|member| member.node).to_vec())
+            hand_over_cool_down: if self.transfers > 0 { Duration::ZERO } else { Duration::from_micros(u64::MAX) },
+            broken: self.disabled_rule.into_iter().collect(),
+            ..Settings::new(member(node_index), members().map(|member| member.node).to_vec())
         }
     }
 }
 
-impl World {
-    pub fn now(&self, who: usize) -> Moment {
-        Moment::from_millis(u64::from(self.clocks[who]) * STEP_MS)
+impl ModelState {
+    pub fn now(&self, node_index: usize) -> MonotonicTime {
+        MonotonicTime::from_millis(u64::from(self.clocks[node_index]) * STEP_MS)
     }
 
-    fn start(&mut self, scenario: &Scenario, who: usize, life: u64) {
-        let mut core = Election::new(scenario.settings(who), life);
-        core.step(self.now(who), Input::Raft(self.view(scenario, who)));
-        self.cores[who] = Some(Hashed::new(core));
-        self.give(who, self.own_input(who));
-        for other in (0..NODES).filter(|other| *other != who) {
+    fn start(&mut self, scenario: &Scenario, node_index: usize, seed: u64) {
+        let mut core = Election::new(scenario.settings(node_index), seed);
+        core.step(self.now(node_index), Input::Raft(self.view(scenario, node_index)));
+        self.cores[node_index] = Some(Hashed::new(core));
+        self.feed(node_index, self.local_load_input(node_index));
+        for other in (0..NODES).filter(|other| *other != node_index) {
             // Loads and logs matter only for leadership transfers.
-            let heartbeat = if scenario.hand_overs > 0 { self.heartbeat_of(other) } else { heartbeat(other) };
-            self.give(who, Input::Heartbeat(heartbeat));
+            let heartbeat = if scenario.transfers > 0 { self.detailed_heartbeat(other) } else { heartbeat(other) };
+            self.feed(node_index, Input::Heartbeat(heartbeat));
         }
     }
 
-    fn view(&self, scenario: &Scenario, who: usize) -> RaftView {
-        if scenario.hand_overs > 0 { self.raft.view_with_logs(who) } else { self.raft.view(who) }
+    fn view(&self, scenario: &Scenario, node_index: usize) -> RaftView {
+        if scenario.transfers > 0 { self.raft.view_with_match_indexes(node_index) } else { self.raft.view(node_index) }
     }
 
-    fn heartbeat_of(&self, who: usize) -> Heartbeat {
-        let load = Load::from_hundredths(self.loads[who]);
-        Heartbeat { load, last_log: self.raft.disks[who].log, ..heartbeat(who) }
+    fn detailed_heartbeat(&self, node_index: usize) -> Heartbeat {
+        let load = Load::from_hundredths(self.loads[node_index]);
+        Heartbeat { load, last_log: self.raft.nodes[node_index].log, ..heartbeat(node_index) }
     }
 
-    fn own_input(&self, who: usize) -> Input {
-        Input::Own { load: Load::from_hundredths(self.loads[who]), state: NodeState::Active }
+    fn local_load_input(&self, node_index: usize) -> Input {
+        Input::Own { load: Load::from_hundredths(self.loads[node_index]), state: NodeState::Active }
     }
 
-    fn loads_of_the_living(&self) -> [u32; NODES] {
-        [0, 1, 2].map(|who| if self.is_alive(who) { self.loads[who] } else { u32::MAX })
+    fn live_loads(&self) -> [u32; NODES] {
+        [0, 1, 2].map(|node_index| if self.is_alive(node_index) { self.loads[node_index] } else { u32::MAX })
     }
 
-    fn is_alive(&self, who: usize) -> bool {
-        self.cores[who].is_some()
+    fn is_alive(&self, node_index: usize) -> bool {
+        self.cores[node_index].is_some()
     }
 
-    fn sees(&self, observer: usize, other: usize) -> bool {
-        self.is_alive(other) && !self.silent[other] && !self.cut.contains(&(observer, other))
+    fn receives_heartbeats(&self, observer: usize, other: usize) -> bool {
+        self.is_alive(other) && !self.is_muted[other] && !self.cut_links.contains(&(observer, other))
     }
 
-    fn reaches(&self, from: usize, to: usize) -> bool {
-        self.is_alive(to) && !(self.loses && self.cut.contains(&(to, from)))
+    fn can_reach(&self, from: usize, to: usize) -> bool {
+        self.is_alive(to) && !(self.drops_on_cut && self.cut_links.contains(&(to, from)))
     }
 
     /// Feeds an input to one core and applies its effects, checking the invariants along the way.
-    fn give(&mut self, who: usize, input: Input) {
-        let Some(before) = self.cores[who].clone() else { return };
-        let now = self.now(who);
-        self.history.see_input(who, &input, &self.raft, self.clocks[who], &self.loads);
-        let mut core = before.of().clone();
-        let is_late = self.history.is_late(who, &input);
-        self.history.hear(who, &input);
+    fn feed(&mut self, node_index: usize, input: Input) {
+        let Some(before) = self.cores[node_index].clone() else { return };
+        let now = self.now(node_index);
+        self.history.record_input(node_index, &input, &self.raft, self.clocks[node_index], &self.loads);
+        let mut core = before.get().clone();
+        let is_stale = self.history.is_stale(node_index, &input);
+        self.history.record_term(node_index, &input);
         let effects = core.step(now, input);
-        if is_late {
-            let mut undisturbed = before.of().clone();
-            let idle = undisturbed.step(now, Input::Tick);
-            let outward = |core: &Election| (core.coordinator(), core.phase(), core.nominated_in());
-            if idle != effects
-                || outward(&undisturbed) != outward(&core)
-                || undisturbed.nomination() != core.nomination()
+        if is_stale {
+            let mut baseline = before.get().clone();
+            let baseline_effects = baseline.step(now, Input::Tick);
+            let observable_state = |core: &Election| (core.coordinator(), core.phase(), core.nominated_in());
+            if baseline_effects != effects
+                || observable_state(&baseline) != observable_state(&core)
+                || baseline.nomination() != core.nomination()
             {
-                self.history.break_promise(Promise::LateNewsChangesNothing);
+                self.history.record_violation(SafetyInvariant::StaleInputIsIgnored);
             }
         }
         let core = Hashed::new(core);
-        self.cores[who] = Some(core.clone());
-        self.history.see_nomination(who, before.of(), core.of(), &self.raft);
+        self.cores[node_index] = Some(core.clone());
+        self.history.check_nomination(node_index, before.get(), core.get(), &self.raft);
         for effect in effects {
-            let loads = self.loads_of_the_living();
-            self.history.see_effect(who, core.of(), &effect, &self.raft, self.clocks[who], &loads);
+            let loads = self.live_loads();
+            self.history.check_effect(node_index, core.get(), &effect, &self.raft, self.clocks[node_index], &loads);
             match effect {
-                Effect::Send { to, message } if self.reaches(who, index(to)) => {
-                    let envelope = Envelope::Message { from: who, to: index(to), message: without_figures(message) };
+                Effect::Send { to, message } if self.can_reach(node_index, index_of(to)) => {
+                    let envelope =
+                        Envelope::Message { from: node_index, to: index_of(to), message: strip_metrics(message) };
                     self.network.insert(Hashed::new(envelope));
                 }
                 Effect::AskFinding { round, node } => {
-                    let finding = if self.sees(who, index(node)) { Finding::Alive } else { Finding::Gone };
-                    self.give(who, Input::Found { round, node, finding });
+                    let finding = if self.receives_heartbeats(node_index, index_of(node)) {
+                        ProbeVerdict::Alive
+                    } else {
+                        ProbeVerdict::Gone
+                    };
+                    self.feed(node_index, Input::Found { round, node, finding });
                 }
-                Effect::Campaign { campaign, term, .. } => self.asked[who] = Some(Asked { how: campaign, term }),
-                Effect::FallSilent => self.silent[who] = true,
-                Effect::SpeakAgain => self.silent[who] = false,
-                Effect::HandOver { to, term, .. } => self.giving[who] = Some((index(to.node), term)),
+                Effect::Campaign { campaign, term, .. } => {
+                    self.pending_campaigns[node_index] = Some(PendingCampaign { kind: campaign, term })
+                }
+                Effect::FallSilent => self.is_muted[node_index] = true,
+                Effect::SpeakAgain => self.is_muted[node_index] = false,
+                Effect::HandOver { to, term, .. } => {
+                    self.pending_transfers[node_index] = Some((index_of(to.node), term))
+                }
                 _ => {}
             }
         }
     }
 
     /// Notifies a core that its Raft state has changed.
-    fn show_raft(&mut self, scenario: &Scenario, who: usize) {
-        if !self.is_alive(who) {
+    fn notify_raft_change(&mut self, scenario: &Scenario, node_index: usize) {
+        if !self.is_alive(node_index) {
             return;
         }
-        let view = self.view(scenario, who);
-        match scenario.views {
-            Views::AtOnce => self.give(who, Input::Raft(view)),
-            Views::LateAndInAnyOrder => {
-                self.network.insert(Hashed::new(Envelope::View { to: who, view }));
+        let view = self.view(scenario, node_index);
+        match scenario.view_delivery {
+            ViewDelivery::Immediate => self.feed(node_index, Input::Raft(view)),
+            ViewDelivery::DelayedAndReordered => {
+                self.network.insert(Hashed::new(Envelope::View { to: node_index, view }));
             }
         }
     }
@@ -325,77 +334,79 @@ impl World {
     fn deliver(&mut self, envelope: &Envelope) {
         match envelope.clone() {
             Envelope::Message { from, to, message } => {
-                self.give(to, Input::Received { from: member(from), message });
+                self.feed(to, Input::Received { from: member(from), message });
             }
-            Envelope::View { to, view } => self.give(to, Input::Raft(view)),
-            Envelope::Refusal { to, term } => {
-                self.give(to, Input::CampaignRefused { term, why: String::new() });
+            Envelope::View { to, view } => self.feed(to, Input::Raft(view)),
+            Envelope::CampaignRejected { to, term } => {
+                self.feed(to, Input::CampaignRefused { term, why: String::new() });
             }
-            Envelope::HandOverRefusal { to, term } => {
-                self.give(to, Input::HandOverRefused { term, why: String::new() });
+            Envelope::TransferRejected { to, term } => {
+                self.feed(to, Input::HandOverRefused { term, why: String::new() });
             }
         }
     }
 
     /// Transfers leadership as the adapter and the Raft library do. The transfer is rejected if the target is dead or
     /// in another term. A target that is missing entries loses its campaign.
-    fn hand_over(&mut self, scenario: &Scenario, leader: usize, reached: &[usize]) {
-        let Some((to, term)) = self.giving[leader].take() else { return };
-        let is_ready = self.is_alive(to) && self.raft.disks[to].term == self.raft.disks[leader].term;
-        if !is_ready || !self.raft.leads(leader) {
-            self.network.insert(Hashed::new(Envelope::HandOverRefusal { to: leader, term }));
+    fn run_transfer(&mut self, scenario: &Scenario, leader: usize, reachable: &[usize]) {
+        let Some((to, term)) = self.pending_transfers[leader].take() else { return };
+        let is_ready = self.is_alive(to) && self.raft.nodes[to].term == self.raft.nodes[leader].term;
+        if !is_ready || !self.raft.is_leader(leader) {
+            self.network.insert(Hashed::new(Envelope::TransferRejected { to: leader, term }));
             return;
         }
         let before = self.raft.clone();
-        if self.raft.campaign(to, Campaign::AgreedDeath, reached, &[]) == Outcome::Won {
-            self.history.see(Sight::HandedOver);
+        if self.raft.campaign(to, CampaignKind::AgreedDeath, reachable, &[]) == CampaignOutcome::Won {
+            self.history.record_goal(CoverageGoal::LeadershipTransferred);
         }
-        self.show_changes(scenario, &before);
+        self.notify_changed_nodes(scenario, &before);
     }
 
-    fn show_changes(&mut self, scenario: &Scenario, before: &Raft) {
-        for who in 0..NODES {
-            if self.raft.disks[who] != before.disks[who] {
-                self.show_raft(scenario, who);
+    fn notify_changed_nodes(&mut self, scenario: &Scenario, before: &AbstractRaft) {
+        for node_index in 0..NODES {
+            if self.raft.nodes[node_index] != before.nodes[node_index] {
+                self.notify_raft_change(scenario, node_index);
             }
         }
     }
 
-    fn decide(&mut self, scenario: &Scenario, candidate: usize, reached: &[usize]) {
-        let Some(asked) = self.asked[candidate].take() else { return };
-        let hears_its_leader = |voter: &usize| {
-            self.raft.disks[*voter].follows.is_some_and(|leader| self.raft.leads(leader) && self.sees(*voter, leader))
+    fn run_campaign(&mut self, scenario: &Scenario, candidate: usize, reachable: &[usize]) {
+        let Some(pending) = self.pending_campaigns[candidate].take() else { return };
+        let has_leader_lease = |voter: &usize| {
+            self.raft.nodes[*voter]
+                .current_leader
+                .is_some_and(|leader| self.raft.is_leader(leader) && self.receives_heartbeats(*voter, leader))
         };
-        let leases: Vec<usize> = (0..NODES).filter(hears_its_leader).collect();
+        let leased_voters: Vec<usize> = (0..NODES).filter(has_leader_lease).collect();
         let before = self.raft.clone();
-        let outcome = self.raft.campaign(candidate, asked.how, reached, &leases);
-        if outcome == Outcome::Refused {
-            self.network.insert(Hashed::new(Envelope::Refusal { to: candidate, term: asked.term }));
+        let outcome = self.raft.campaign(candidate, pending.kind, reachable, &leased_voters);
+        if outcome == CampaignOutcome::Rejected {
+            self.network.insert(Hashed::new(Envelope::CampaignRejected { to: candidate, term: pending.term }));
         }
-        self.show_changes(scenario, &before);
+        self.notify_changed_nodes(scenario, &before);
     }
 
-    fn crash(&mut self, who: usize) {
-        self.cores[who] = None;
-        self.asked[who] = None;
-        self.giving[who] = None;
-        self.silent[who] = false;
-        self.raft.forget_leader(who);
-        self.network.retain(|envelope| envelope.of().to() != who);
-        self.cut.retain(|(observer, other)| *observer != who && *other != who);
-        self.history.forget(who);
+    fn crash(&mut self, node_index: usize) {
+        self.cores[node_index] = None;
+        self.pending_campaigns[node_index] = None;
+        self.pending_transfers[node_index] = None;
+        self.is_muted[node_index] = false;
+        self.raft.clear_leader(node_index);
+        self.network.retain(|envelope| envelope.get().recipient() != node_index);
+        self.cut_links.retain(|(observer, other)| *observer != node_index && *other != node_index);
+        self.history.reset_node(node_index);
     }
 }
 
 /// Returns every subset of `nodes`.
 fn subsets(nodes: &[usize]) -> impl Iterator<Item = Vec<usize>> {
-    let chosen = move |mask: u32| nodes.iter().enumerate().filter(move |(bit, _)| mask >> bit & 1 == 1);
-    (0..1_u32 << nodes.len()).map(move |mask| chosen(mask).map(|(_, who)| *who).collect())
+    let select = move |mask: u32| nodes.iter().enumerate().filter(move |(bit, _)| mask >> bit & 1 == 1);
+    (0..1_u32 << nodes.len()).map(move |mask| select(mask).map(|(_, node_index)| *node_index).collect())
 }
 
 /// Strips the metrics from an announcement. They do not affect behavior, and would make equivalent states compare
 /// unequal.
-fn without_figures(message: ElectionMessage) -> ElectionMessage {
+fn strip_metrics(message: ElectionMessage) -> ElectionMessage {
     match message {
         ElectionMessage::Coordinator { leadership, mut result } => {
             result.took_micros = 0;
@@ -407,21 +418,21 @@ fn without_figures(message: ElectionMessage) -> ElectionMessage {
 }
 
 impl Model for Scenario {
-    type State = World;
+    type State = ModelState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<World> {
-        let mut world = World {
+    fn init_states(&self) -> Vec<ModelState> {
+        let mut state = ModelState {
             cores: [None, None, None],
             clocks: [0; NODES],
             loads: self.loads,
-            raft: Raft::led_by_the_first(self.logs),
-            asked: [None; NODES],
-            giving: [None; NODES],
+            raft: AbstractRaft::with_first_node_leading(self.logs),
+            pending_campaigns: [None; NODES],
+            pending_transfers: [None; NODES],
             network: BTreeSet::new(),
-            cut: BTreeSet::new(),
-            loses: self.coordinator == Coordinator::Deaf,
-            silent: [false; NODES],
+            cut_links: BTreeSet::new(),
+            drops_on_cut: self.coordinator == CoordinatorState::SendOnly,
+            is_muted: [false; NODES],
             budget: Budget {
                 steps: self.steps,
                 crashes: self.crashes,
@@ -431,173 +442,184 @@ impl Model for Scenario {
                 false_suspicions: self.false_suspicions,
                 campaigns: self.campaigns,
                 appends: self.appends,
-                hand_overs: self.hand_overs,
+                transfers: self.transfers,
             },
-            history: History::default(),
+            history: ElectionHistory::default(),
         };
-        for who in 0..NODES {
-            world.start(self, who, 0);
+        for node_index in 0..NODES {
+            state.start(self, node_index, 0);
         }
-        world.network.clear();
+        state.network.clear();
         match self.coordinator {
-            Coordinator::Alive => {}
-            Coordinator::Dead => world.crash(0),
-            Coordinator::Unconfirmed => world.give(0, Input::Entries { unconfirmed: Duration::from_secs(10) }),
-            Coordinator::Deaf => {
+            CoordinatorState::Alive => {}
+            CoordinatorState::Dead => state.crash(0),
+            CoordinatorState::Unacknowledged => state.feed(0, Input::Entries { unconfirmed: Duration::from_secs(10) }),
+            CoordinatorState::SendOnly => {
                 for other in 1..NODES {
-                    world.cut.insert((0, other));
-                    world.give(0, Input::Suspected { node: node(other), cause: Cause::Silence });
+                    state.cut_links.insert((0, other));
+                    state.feed(0, Input::Suspected { node: node_id(other), cause: ElectionCause::Silence });
                 }
             }
         }
-        vec![world]
+        vec![state]
     }
 
-    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        actions.extend(world.network.iter().cloned().map(Action::Deliver));
-        if world.budget.duplicates > 0 {
-            actions.extend(world.network.iter().cloned().map(Action::DeliverTwice));
+    fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
+        actions.extend(state.network.iter().cloned().map(Action::Deliver));
+        if state.budget.duplicates > 0 {
+            actions.extend(state.network.iter().cloned().map(Action::DeliverTwice));
         }
-        for who in 0..NODES {
-            let Some(core) = &world.cores[who] else {
-                if world.budget.restarts > 0 {
-                    actions.push(Action::Restart(who));
+        for node_index in 0..NODES {
+            let Some(core) = &state.cores[node_index] else {
+                if state.budget.restarts > 0 {
+                    actions.push(Action::Restart(node_index));
                 }
                 continue;
             };
-            if world.budget.steps[who] > 0 {
-                actions.push(Action::Step(who));
+            if state.budget.steps[node_index] > 0 {
+                actions.push(Action::Step(node_index));
             }
-            if world.budget.crashes > 0 {
-                actions.push(Action::Crash(who));
+            if state.budget.crashes > 0 {
+                actions.push(Action::Crash(node_index));
             }
-            if world.budget.load_changes > 0 {
-                actions.push(Action::ChangeLoad(who));
+            if state.budget.load_changes > 0 {
+                actions.push(Action::ChangeLoad(node_index));
             }
-            if let Some(coordinator) = core.of().coordinator().map(|leadership| index(leadership.node))
-                && coordinator != who
-                && (world.budget.false_suspicions > 0 || !world.sees(who, coordinator))
+            if let Some(coordinator) = core.get().coordinator().map(|leadership| index_of(leadership.node))
+                && coordinator != node_index
+                && (state.budget.false_suspicions > 0 || !state.receives_heartbeats(node_index, coordinator))
             {
-                actions.push(Action::Suspect { observer: who, node: coordinator });
+                actions.push(Action::Suspect { observer: node_index, node: coordinator });
             }
-            for (_, other) in world.cut.range((who, 0)..(who + 1, 0)) {
-                actions.push(Action::Trust { observer: who, node: *other });
+            for (_, other) in state.cut_links.range((node_index, 0)..(node_index + 1, 0)) {
+                actions.push(Action::Trust { observer: node_index, node: *other });
             }
-            if world.asked[who].is_some() && world.budget.campaigns > 0 {
-                let others: Vec<usize> = (0..NODES).filter(|other| *other != who && world.is_alive(*other)).collect();
-                let ways = subsets(&others).map(|reached| Action::RaftDecides { candidate: who, reached });
-                actions.extend(ways);
+            if state.pending_campaigns[node_index].is_some() && state.budget.campaigns > 0 {
+                let others: Vec<usize> =
+                    (0..NODES).filter(|other| *other != node_index && state.is_alive(*other)).collect();
+                let choices =
+                    subsets(&others).map(|reachable| Action::RunCampaign { candidate: node_index, reachable });
+                actions.extend(choices);
             }
-            if let Some((to, _)) = world.giving[who]
-                && world.budget.hand_overs > 0
+            if let Some((to, _)) = state.pending_transfers[node_index]
+                && state.budget.transfers > 0
             {
-                let others: Vec<usize> = (0..NODES).filter(|other| *other != to && world.is_alive(*other)).collect();
-                let ways = subsets(&others).map(|reached| Action::RaftHandsOver { leader: who, reached });
-                actions.extend(ways);
-                actions.push(Action::HandOverGetsLost(who));
+                let others: Vec<usize> = (0..NODES).filter(|other| *other != to && state.is_alive(*other)).collect();
+                let choices = subsets(&others).map(|reachable| Action::RunTransfer { leader: node_index, reachable });
+                actions.extend(choices);
+                actions.push(Action::DropTransfer(node_index));
             }
-            if world.raft.leads(who) && world.budget.appends > 0 {
-                let others = (0..NODES).filter(|other| *other != who && world.is_alive(*other));
-                actions.extend(others.map(|to| Action::Append { leader: who, to }));
+            if state.raft.is_leader(node_index) && state.budget.appends > 0 {
+                let others = (0..NODES).filter(|other| *other != node_index && state.is_alive(*other));
+                actions.extend(others.map(|to| Action::Append { leader: node_index, to }));
             }
         }
     }
 
-    fn next_state(&self, last: &World, action: Action) -> Option<World> {
-        let mut world = last.clone();
+    fn next_state(&self, previous: &ModelState, action: Action) -> Option<ModelState> {
+        let mut state = previous.clone();
         match action {
-            Action::Step(who) => {
-                world.budget.steps[who] -= 1;
-                world.clocks[who] += 1;
-                world.give(who, Input::Tick);
+            Action::Step(node_index) => {
+                state.budget.steps[node_index] -= 1;
+                state.clocks[node_index] += 1;
+                state.feed(node_index, Input::Tick);
             }
             Action::Deliver(envelope) => {
-                world.network.remove(&envelope);
-                world.deliver(envelope.of());
+                state.network.remove(&envelope);
+                state.deliver(envelope.get());
             }
             Action::DeliverTwice(envelope) => {
-                world.budget.duplicates -= 1;
-                world.deliver(envelope.of());
+                state.budget.duplicates -= 1;
+                state.deliver(envelope.get());
             }
             Action::Suspect { observer, node: other } => {
-                if world.sees(observer, other) {
-                    world.budget.false_suspicions -= 1;
-                    world.cut.insert((observer, other));
+                if state.receives_heartbeats(observer, other) {
+                    state.budget.false_suspicions -= 1;
+                    state.cut_links.insert((observer, other));
                 }
-                world.give(observer, Input::Suspected { node: node(other), cause: Cause::ConnectionRefused });
+                state
+                    .feed(observer, Input::Suspected { node: node_id(other), cause: ElectionCause::ConnectionRefused });
             }
             Action::Trust { observer, node: other } => {
-                world.cut.remove(&(observer, other));
-                world.give(observer, Input::Trusted { node: node(other) });
+                state.cut_links.remove(&(observer, other));
+                state.feed(observer, Input::Trusted { node: node_id(other) });
             }
-            Action::RaftDecides { candidate, reached } => {
-                world.budget.campaigns -= 1;
-                world.decide(self, candidate, &reached);
+            Action::RunCampaign { candidate, reachable } => {
+                state.budget.campaigns -= 1;
+                state.run_campaign(self, candidate, &reachable);
             }
             Action::Append { leader, to } => {
-                world.budget.appends -= 1;
-                let changed = world.raft.append(leader, to)?;
-                world.show_raft(self, changed);
-                if self.hand_overs > 0 && changed != leader {
-                    world.show_raft(self, leader);
+                state.budget.appends -= 1;
+                let changed = state.raft.append(leader, to)?;
+                state.notify_raft_change(self, changed);
+                if self.transfers > 0 && changed != leader {
+                    state.notify_raft_change(self, leader);
                 }
             }
-            Action::RaftHandsOver { leader, reached } => {
-                world.budget.hand_overs -= 1;
-                world.hand_over(self, leader, &reached);
+            Action::RunTransfer { leader, reachable } => {
+                state.budget.transfers -= 1;
+                state.run_transfer(self, leader, &reachable);
             }
-            Action::HandOverGetsLost(leader) => {
-                world.budget.hand_overs -= 1;
-                world.giving[leader] = None;
+            Action::DropTransfer(leader) => {
+                state.budget.transfers -= 1;
+                state.pending_transfers[leader] = None;
             }
-            Action::Crash(who) => {
-                world.budget.crashes -= 1;
-                world.crash(who);
+            Action::Crash(node_index) => {
+                state.budget.crashes -= 1;
+                state.crash(node_index);
             }
-            Action::Restart(who) => {
-                world.budget.restarts -= 1;
-                world.start(self, who, 1);
+            Action::Restart(node_index) => {
+                state.budget.restarts -= 1;
+                state.start(self, node_index, 1);
                 for other in 0..NODES {
-                    world.give(other, Input::Trusted { node: node(who) });
+                    state.feed(other, Input::Trusted { node: node_id(node_index) });
                 }
             }
-            Action::ChangeLoad(who) => {
-                world.budget.load_changes -= 1;
-                world.loads[who] = if world.loads[who] == 0 { 90 } else { 0 };
-                world.give(who, world.own_input(who));
+            Action::ChangeLoad(node_index) => {
+                state.budget.load_changes -= 1;
+                state.loads[node_index] = if state.loads[node_index] == 0 { 90 } else { 0 };
+                state.feed(node_index, state.local_load_input(node_index));
             }
         }
-        Some(world)
+        Some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        macro_rules! promises {
-            ($($promise:ident),*) => {
-                vec![$(Property::always(Promise::$promise.text(), |_, world: &World| {
-                    !world.history.is_broken(Promise::$promise)
+        macro_rules! invariants {
+            ($($invariant:ident),*) => {
+                vec![$(Property::always(SafetyInvariant::$invariant.description(), |_, world: &ModelState| {
+                    !world.history.is_violated(SafetyInvariant::$invariant)
                 })),*]
             };
         }
-        let mut properties: Vec<Property<Self>> = promises![
-            AnnouncedOnlyConfirmedAndLatest,
-            LateNewsChangesNothing,
-            BehindIsNeverNominatedTwice,
-            TransferOnlyAfterAgreedDeath,
-            OlderAgreementCountsForNothing,
-            NoNominationOnOneWord,
-            NomineeIsFirstByFrozenLoads,
-            CampaignsAreABackOffApart,
-            HandedOverOnlyToTheCaughtUp
+        let mut properties: Vec<Property<Self>> = invariants![
+            AnnouncementIsConfirmedAndCurrent,
+            StaleInputIsIgnored,
+            LaggingNodeNotRenominated,
+            TransferRequiresConfirmedFailure,
+            StaleAgreementIsIgnored,
+            NominationRequiresQuorum,
+            NomineeHasLowestFrozenLoad,
+            CampaignsRespectBackoff,
+            TransferTargetIsCaughtUp
         ];
-        properties.extend(self.sights.iter().map(|sight| {
-            let was_seen: fn(&Self, &World) -> bool = match sight {
-                Sight::Confirmed => |_, world| world.history.has_seen(Sight::Confirmed),
-                Sight::RefusedThenConfirmed => |_, world| world.history.has_seen(Sight::RefusedThenConfirmed),
-                Sight::LeastLoadedLed => |_, world| world.history.has_seen(Sight::LeastLoadedLed),
-                Sight::HandedOver => |_, world| world.history.has_seen(Sight::HandedOver),
-                Sight::SpokeAgain => |_, world| world.history.has_seen(Sight::SpokeAgain),
+        properties.extend(self.goals.iter().map(|goal| {
+            let is_reached: fn(&Self, &ModelState) -> bool = match goal {
+                CoverageGoal::Confirmed => |_, state| state.history.has_reached(CoverageGoal::Confirmed),
+                CoverageGoal::RejectedThenConfirmed => {
+                    |_, state| state.history.has_reached(CoverageGoal::RejectedThenConfirmed)
+                }
+                CoverageGoal::LeastLoadedElected => {
+                    |_, state| state.history.has_reached(CoverageGoal::LeastLoadedElected)
+                }
+                CoverageGoal::LeadershipTransferred => {
+                    |_, state| state.history.has_reached(CoverageGoal::LeadershipTransferred)
+                }
+                CoverageGoal::HeartbeatsResumed => {
+                    |_, state| state.history.has_reached(CoverageGoal::HeartbeatsResumed)
+                }
             };
-            Property::sometimes(sight.text(), was_seen)
+            Property::sometimes(goal.description(), is_reached)
         }));
         properties
     }

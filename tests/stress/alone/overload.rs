@@ -9,21 +9,21 @@ use testkit::TestCluster;
 /// With ten times more writes than the queue holds, the excess is rejected immediately with a dedicated error code, and
 /// accepted writes complete.
 #[tokio::test(flavor = "multi_thread")]
-async fn too_many_writes_are_refused_at_once() {
-    let _exclusive = testkit::MACHINE.write().await;
+async fn excess_writes_are_rejected_immediately() {
+    let _exclusive = testkit::HOST_LOCK.write().await;
     let cluster = TestCluster::single("").await;
     let url = format!("{}{}/load", cluster.url(1), route::KV);
     let http = reqwest::Client::builder().timeout(Duration::from_secs(20)).build().unwrap();
     // Read each error body immediately, because the node closes the connection soon after.
     let writes = (0..400).map(async |_| {
         let response = http.put(&url).body(vec![7; 1 << 19]).send().await.unwrap();
-        let is_done = response.status().as_u16() == 200;
-        if !is_done {
+        let is_accepted = response.status().as_u16() == 200;
+        if !is_accepted {
             let problem: Problem = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
             assert_eq!(problem.code, ProblemCode::Overloaded, "{problem:?}");
             assert!(problem.retry_after_ms.is_some(), "{problem:?}");
         }
-        is_done
+        is_accepted
     });
-    assert!(futures::future::join_all(writes).await.contains(&true), "what was taken is answered");
+    assert!(futures::future::join_all(writes).await.contains(&true), "some writes should succeed");
 }

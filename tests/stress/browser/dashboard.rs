@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
-use testkit::demo::Place;
+use testkit::demo::DemoSandbox;
 use testkit::web::ServedPage;
-use testkit::{PATIENT, TestCluster};
+use testkit::{RELAXED_TIMINGS, TestCluster};
 use thirtyfour::prelude::*;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -16,88 +16,95 @@ use super::Browser;
 
 /// The dashboard should update within two seconds. Allow three times that for a loaded machine, which also slows the
 /// browser.
-const SOON: Duration = Duration::from_secs(6);
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(6);
 
 async fn serve_dashboard(cluster: &TestCluster, arguments: &str) -> ServedPage {
     ServedPage::start(cluster.client_command(&format!("dashboard --port 0 {arguments}"))).await
 }
 
-/// Waits for `text` and asserts that it appeared within `SOON`.
-async fn shows_soon(browser: &Browser, css: &str, text: &str) {
-    let began = now();
-    browser.shows(css, text).await;
-    let took = now().since(began);
-    assert!(took < SOON, "{css} showed {text:?} after {took:?}");
+/// Waits for `text` and asserts that it appeared within `UPDATE_TIMEOUT`.
+async fn assert_updates_promptly(browser: &Browser, selector: &str, text: &str) {
+    let start = now();
+    browser.wait_for_text(selector, text).await;
+    let elapsed = now().since(start);
+    assert!(elapsed < UPDATE_TIMEOUT, "{selector} took {elapsed:?} to show {text:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_leader_is_named_and_why_it_won_and_all_nodes_may_go_and_come_back() {
-    let _shared = testkit::MACHINE.read().await;
+async fn dashboard_tracks_failover_and_full_restart() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let browser = Browser::start().await;
     // A slow start must not trip the dead-man switch: Raft's own timer would then race the Bully election that the page
     // should show.
-    let mut cluster = TestCluster::start(3, &format!("{PATIENT}dead_man_ms = 20000\n")).await;
-    let first = cluster.settled().await;
+    let mut cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}dead_man_ms = 20000\n")).await;
+    let first = cluster.wait_until_stable().await;
     let page = serve_dashboard(&cluster, "").await;
     browser.goto(&page.address).await.unwrap();
-    browser.shows("h1", &format!("Node {} leads since term {}, because", first.node, first.term)).await;
-    browser.shows("#verdicts", "Writes work").await;
-    assert!(!browser.find(By::Id("controls")).await.unwrap().is_displayed().await.unwrap(), "it only shows");
-    browser.photograph("live").await;
+    browser.wait_for_text("h1", &format!("Node {} leads since term {}, because", first.node, first.term)).await;
+    browser.wait_for_text("#verdicts", "Writes work").await;
+    assert!(
+        !browser.find(By::Id("controls")).await.unwrap().is_displayed().await.unwrap(),
+        "the dashboard should be read-only without --control"
+    );
+    browser.save_screenshot("live").await;
 
     cluster.kill(first.node.0);
-    let second = cluster.settled_after(first.term.0).await;
-    shows_soon(&browser, "h1", &format!("Node {} leads since term {}, because", second.node, second.term)).await;
-    browser.shows("#details", "called the election").await;
-    browser.shows("#nodes", "no answer").await;
-    browser.photograph("live-killed").await;
+    let second = cluster.wait_until_stable_after(first.term.0).await;
+    assert_updates_promptly(&browser, "h1", &format!("Node {} leads since term {}, because", second.node, second.term))
+        .await;
+    browser.wait_for_text("#details", "called the election").await;
+    browser.wait_for_text("#nodes", "no answer").await;
+    browser.save_screenshot("live-killed").await;
 
     for id in cluster.running() {
         cluster.kill(id);
     }
-    shows_soon(&browser, "h1", "No node answers").await;
-    browser.shows("#age", "No node has answered for").await;
-    browser.photograph("live-all-dead").await;
+    assert_updates_promptly(&browser, "h1", "No node answers").await;
+    browser.wait_for_text("#age", "No node has answered for").await;
+    browser.save_screenshot("live-all-dead").await;
     (1..=3).for_each(|id| cluster.spawn(id));
-    let third = cluster.settled_after(second.term.0).await;
-    shows_soon(&browser, "h1", &format!("Node {} leads since term {}", third.node, third.term)).await;
-    browser.shows("#age", "Live").await;
-    assert_eq!(browser.requests_elsewhere(&page.address).await, [""; 0]);
+    let third = cluster.wait_until_stable_after(second.term.0).await;
+    assert_updates_promptly(&browser, "h1", &format!("Node {} leads since term {}", third.node, third.term)).await;
+    browser.wait_for_text("#age", "Live").await;
+    assert_eq!(browser.external_requests(&page.address).await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_sides_of_a_partition_are_seen_and_which_one_counts() {
-    let _shared = testkit::MACHINE.read().await;
+async fn dashboard_shows_both_sides_of_partition() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let browser = Browser::start().await;
-    let cluster = TestCluster::start(3, PATIENT).await;
-    let first = cluster.settled().await;
+    let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let first = cluster.wait_until_stable().await;
     let page = serve_dashboard(&cluster, "--control").await;
     browser.goto(&page.address).await.unwrap();
-    browser.shows("h1", &format!("Node {} leads", first.node)).await;
-    assert!(browser.find(By::Id("kill")).await.is_err(), "nobody here has the processes of these nodes");
+    browser.wait_for_text("h1", &format!("Node {} leads", first.node)).await;
+    assert!(
+        browser.find(By::Id("kill")).await.is_err(),
+        "the kill button should be absent for nodes that the dashboard does not manage"
+    );
     browser.find(By::Id("cut_off")).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
-    browser.shows("#said", &format!("node {} is cut off", first.node)).await;
-    browser.shows("#details", &format!("node {} is cut off and commits nothing", first.node)).await;
-    browser.shows("#nodes", "old leader, commits nothing").await;
-    browser.shows("#verdicts", "Writes work – 2 of 3 nodes agree").await;
-    browser.photograph("live-parted").await;
+    browser.wait_for_text("#said", &format!("node {} is cut off", first.node)).await;
+    browser.wait_for_text("#details", &format!("node {} is cut off and commits nothing", first.node)).await;
+    browser.wait_for_text("#nodes", "old leader, commits nothing").await;
+    browser.wait_for_text("#verdicts", "Writes work – 2 of 3 nodes agree").await;
+    browser.save_screenshot("live-parted").await;
 
     // Partitioning one more node would lose the quorum.
     browser.find(By::Id("cut_off")).await.unwrap().click().await.unwrap();
-    browser.shows("dialog", "there is no majority").await;
+    browser.wait_for_text("dialog", "there is no majority").await;
     browser.press(Key::Enter + "").await;
     browser.find(By::Id("heal")).await.unwrap().click().await.unwrap();
-    browser.shows("#events", "All links work again").await;
-    browser.shows("#verdicts", "Writes work – 3 of 3 nodes agree").await;
+    browser.wait_for_text("#events", "All links work again").await;
+    browser.wait_for_text("#verdicts", "Writes work – 3 of 3 nodes agree").await;
 }
 
 /// A lesson advances only when the user clicks to continue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lesson_waits_for_its_reader() {
-    let _shared = testkit::MACHINE.read().await;
+async fn lesson_waits_for_user_input() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let browser = Browser::start().await;
-    let place = Place::new();
-    let mut lesson = Command::from(place.program(&["lesson", "election", "--page"]));
+    let sandbox = DemoSandbox::new();
+    let mut lesson = Command::from(sandbox.base_command(&["lesson", "election", "--page"]));
     let mut lesson = lesson.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(lesson.stdout.take().unwrap()).lines();
     let address = loop {
@@ -107,69 +114,69 @@ async fn a_lesson_waits_for_its_reader() {
         }
     };
     browser.goto(&address).await.unwrap();
-    browser.shows("#lesson-title", "Lesson election: a failed coordinator is replaced").await;
-    browser.shows("#steps", "Who leads, and why").await;
-    browser.shows("h1", "leads since term").await;
+    browser.wait_for_text("#lesson-title", "Lesson election: a failed coordinator is replaced").await;
+    browser.wait_for_text("#steps", "Who leads, and why").await;
+    browser.wait_for_text("h1", "leads since term").await;
     assert_eq!(browser.find(By::Id("outcome")).await.unwrap().text().await.unwrap(), "");
     let press = async |button: &str| {
         // The button is debounced for one second, so wait until it is ready.
-        browser.shows("#go-on:not([aria-busy])", button).await.click().await.unwrap();
+        browser.wait_for_text("#go-on:not([aria-busy])", button).await.click().await.unwrap();
     };
     press("Do it").await;
-    browser.shows("#outcome", "Step 1: the promise is kept").await;
-    browser.shows("#steps", "The coordinator fails").await;
+    browser.wait_for_text("#outcome", "Step 1: the promise is kept").await;
+    browser.wait_for_text("#steps", "The coordinator fails").await;
     press("Do it").await;
-    browser.shows("#outcome", "Step 2: the promise is kept").await;
-    browser.photograph("live-lesson").await;
+    browser.wait_for_text("#outcome", "Step 2: the promise is kept").await;
+    browser.save_screenshot("live-lesson").await;
     for step in 3..=4 {
         press("Do it").await;
-        browser.shows("#outcome", &format!("Step {step}: the promise is kept")).await;
+        browser.wait_for_text("#outcome", &format!("Step {step}: the promise is kept")).await;
     }
     press("End").await;
     while lines.next_line().await.unwrap().is_some() {}
     assert!(lesson.wait().await.unwrap().success());
-    place.assert_nothing_is_left();
+    sandbox.assert_cleaned_up();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recorded_run_is_played_and_a_damaged_one_named() {
-    let _shared = testkit::MACHINE.read().await;
-    let cluster = TestCluster::start(3, PATIENT).await;
-    let leader = cluster.settled().await;
-    let run = cluster.directory().join("run");
-    let arguments = format!("dashboard {}", run.display());
-    assert_eq!(cluster.client(&arguments).await.0, 3);
-    std::fs::create_dir(&run).unwrap();
+async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let leader = cluster.wait_until_stable().await;
+    let run_dir = cluster.directory().join("run");
+    let arguments = format!("dashboard {}", run_dir.display());
+    assert_eq!(cluster.run_client(&arguments).await.0, 3);
+    std::fs::create_dir(&run_dir).unwrap();
     let mut events = Vec::new();
     for id in 1..=3 {
         events.extend(cluster.events(id).await);
     }
-    let began = events.iter().map(|event| event.at_unix_ms).max().unwrap();
-    let second = serde_json::json!({ "t": 0, "completed": 7, "failed": 0, "by_node": { "1": 7 }, "p50": 3.5, "p99": 9.0, "max": 9.0 });
+    let started_unix_ms = events.iter().map(|event| event.at_unix_ms).max().unwrap();
+    let sample = serde_json::json!({ "t": 0, "completed": 7, "failed": 0, "by_node": { "1": 7 }, "p50": 3.5, "p99": 9.0, "max": 9.0 });
     let nodes: Vec<_> = (1..=3).map(|id| serde_json::json!({ "node": NodeId(id) })).collect();
     let report = |version| {
-        let run = serde_json::json!({ "id": "a-run", "started_unix_ms": began });
-        serde_json::json!({ "schema_version": version, "run": run, "nodes": nodes, "timeline": [second] }).to_string()
+        let run = serde_json::json!({ "id": "a-run", "started_unix_ms": started_unix_ms });
+        serde_json::json!({ "schema_version": version, "run": run, "nodes": nodes, "timeline": [sample] }).to_string()
     };
     let lines: Vec<String> = events.iter().map(|event| serde_json::to_string(event).unwrap()).collect();
-    let write = |name: &str, text: String| std::fs::write(run.join(name), text).unwrap();
+    let write = |name: &str, text: String| std::fs::write(run_dir.join(name), text).unwrap();
     write("events.jsonl", lines.join("\n"));
-    for (damaged, named) in [(report(99), "the format 99"), ("{".to_owned(), "report.json is damaged")] {
-        write("report.json", damaged);
-        let (code, _, stderr) = cluster.client(&arguments).await;
-        assert!(code == 6 && stderr.contains(named), "{code}: {stderr}");
+    for (contents, expected) in [(report(99), "the format 99"), ("{".to_owned(), "report.json is damaged")] {
+        write("report.json", contents);
+        let (code, _, stderr) = cluster.run_client(&arguments).await;
+        assert!(code == 6 && stderr.contains(expected), "{code}: {stderr}");
     }
     write("report.json", report(1));
     write("events.jsonl", lines.join("\n") + "\n{");
-    let (code, _, stderr) = cluster.client(&arguments).await;
+    let (code, _, stderr) = cluster.run_client(&arguments).await;
     assert!(code == 6 && stderr.contains(&format!("line {}", lines.len() + 1)), "{code}: {stderr}");
 
     write("events.jsonl", lines.join("\n"));
     let browser = Browser::start().await;
-    let page = serve_dashboard(&cluster, run.to_str().unwrap()).await;
+    let page = serve_dashboard(&cluster, run_dir.to_str().unwrap()).await;
     browser.goto(&page.address).await.unwrap();
-    browser.shows("#age", "Recorded run a-run").await;
-    browser.shows("h1", &format!("Node {} leads since term {}, because", leader.node, leader.term)).await;
-    browser.shows("#rate-title", "Answers a second: 7").await;
-    browser.photograph("live-recorded").await;
+    browser.wait_for_text("#age", "Recorded run a-run").await;
+    browser.wait_for_text("h1", &format!("Node {} leads since term {}, because", leader.node, leader.term)).await;
+    browser.wait_for_text("#rate-title", "Answers a second: 7").await;
+    browser.save_screenshot("live-recorded").await;
 }

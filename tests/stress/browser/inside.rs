@@ -9,50 +9,50 @@ async fn open(browser: &Browser, query: &str) {
     browser.goto(format!("file://{file}?{query}")).await.unwrap();
 }
 
-async fn click(browser: &Browser, css: &str, text: &str) {
-    browser.shows(css, text).await.click().await.unwrap();
+async fn click(browser: &Browser, selector: &str, text: &str) {
+    browser.wait_for_text(selector, text).await.click().await.unwrap();
 }
 
 /// Steps forward, answers a quiz question, drops a vote, compares the two runs and steps back.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_vote_is_compared_with_the_run_in_which_it_came() {
-    let _shared = testkit::MACHINE.read().await;
+async fn dropped_vote_run_is_compared_with_baseline() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let browser = Browser::start().await;
     open(&browser, "").await;
-    browser.shows("h1", "Node 1 leads in term 1.").await;
+    browser.wait_for_text("h1", "Node 1 leads in term 1.").await;
     browser.press(Key::Right).await;
-    browser.shows("#question", "Who will lead?").await;
+    browser.wait_for_text("#question", "Who will lead?").await;
     // The page does not advance until the question is answered.
     browser.press(Key::Right).await;
-    browser.shows("#text", "You kill node 1.").await;
+    browser.wait_for_text("#text", "You kill node 1.").await;
     browser.press("1").await;
-    browser.shows("#then", "Right.").await;
+    browser.wait_for_text("#then", "Right.").await;
     while !browser.find(By::Id("text")).await.unwrap().text().await.unwrap().contains("you get my vote") {
         browser.press("s").await;
         browser.press(Key::Right).await;
     }
     browser.press(Key::Right).await;
-    browser.shows("#who", "Node 2 hears from node 3").await;
+    browser.wait_for_text("#who", "Node 2 hears from node 3").await;
     click(&browser, "#changes button", "Lose this vote").await;
-    browser.shows("#runs", "The vote gets lost").await;
-    browser.shows("#runs", "leads only after 1").await;
-    browser.shows("#runs", "Node 2 leads after 10 ms").await;
+    browser.wait_for_text("#runs", "The vote gets lost").await;
+    browser.wait_for_text("#runs", "leads only after 1").await;
+    browser.wait_for_text("#runs", "Node 2 leads after 10 ms").await;
     browser.press(Key::Left).await;
     let width: i64 =
         browser.execute("return document.documentElement.scrollWidth", Vec::new()).await.unwrap().convert().unwrap();
-    assert!(width <= 360, "the page is {width} pixels wide on a phone");
-    browser.photograph("inside").await;
+    assert!(width <= 360, "the page overflows a phone screen: {width} px");
+    browser.save_screenshot("inside").await;
 }
 
 /// Without voting, two nodes lead in the same term. With voting restored, the same scenario has one leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_votes_two_lead_and_with_votes_one_does() {
-    let _shared = testkit::MACHINE.read().await;
+async fn disabling_votes_causes_split_brain() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let browser = Browser::start().await;
     open(&browser, "lesson=votes&step=99").await;
-    browser.shows("h1", "Nodes 2 and 3 both lead in term 2.").await;
+    browser.wait_for_text("h1", "Nodes 2 and 3 both lead in term 2.").await;
     click(&browser, "#changes button", "Give the votes back").await;
-    browser.shows("#runs", "The same with votes").await;
+    browser.wait_for_text("#runs", "The same with votes").await;
     open(&browser, "lesson=log&step=99").await;
-    browser.shows("h1", "Node 2 leads in term 2.").await;
+    browser.wait_for_text("h1", "Node 2 leads in term 2.").await;
 }

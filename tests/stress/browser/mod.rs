@@ -12,17 +12,17 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::time::now;
-use image_cloud_client::web::{Files, Page};
+use image_cloud_client::web::{PageAssets, PageServer};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::DEADLINE;
+use testkit::WAIT_TIMEOUT;
 use thirtyfour::prelude::*;
 use thirtyfour::stringmatch::StringMatch;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A browser and its driver process, both terminated on drop. Dereferences to [`WebDriver`].
 pub struct Browser {
@@ -47,17 +47,19 @@ impl Browser {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new("chromedriver");
         command.arg("--port=0").env("TMPDIR", directory.path()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut process =
-            command.kill_on_drop(true).spawn().expect("chromedriver is missing: install chromium and chromium-driver");
+        let mut process = command
+            .kill_on_drop(true)
+            .spawn()
+            .expect("cannot start chromedriver; hint: install chromium and chromium-driver");
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let port: u16 = loop {
             let mut line = String::new();
-            assert!(output.read_line(&mut line).await.unwrap() > 0, "chromedriver ended");
+            assert!(output.read_line(&mut line).await.unwrap() > 0, "chromedriver exited");
             if let Some((_, port)) = line.split_once("started successfully on port ") {
                 break port.trim().trim_end_matches('.').parse().unwrap();
             }
         };
-        let mut wanted = DesiredCapabilities::chrome();
+        let mut capabilities = DesiredCapabilities::chrome();
         // Block DNS for external hosts, so that no request leaves the machine even if a page attempts one.
         for argument in [
             "--headless=new",
@@ -66,13 +68,13 @@ impl Browser {
             "--disable-dev-shm-usage",
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
         ] {
-            wanted.add_arg(argument).unwrap();
+            capabilities.add_arg(argument).unwrap();
         }
         // Use device emulation, because a window cannot be narrower than 500 pixels.
         let phone = json!({"deviceMetrics": {"width": 360, "height": 640, "pixelRatio": 1.0}});
-        wanted.add_experimental_option("mobileEmulation", phone).unwrap();
-        wanted.set("goog:loggingPrefs", json!({"browser": "ALL", "performance": "ALL"})).unwrap();
-        let driver = WebDriver::new(format!("http://127.0.0.1:{port}"), wanted).await.unwrap();
+        capabilities.add_experimental_option("mobileEmulation", phone).unwrap();
+        capabilities.set("goog:loggingPrefs", json!({"browser": "ALL", "performance": "ALL"})).unwrap();
+        let driver = WebDriver::new(format!("http://127.0.0.1:{port}"), capabilities).await.unwrap();
         Browser { driver, _process: process, _output: output, _directory: directory }
     }
 
@@ -83,78 +85,82 @@ impl Browser {
 
     /// Advances the page's clock by one second. Pages ignore clicks on elements that have only just appeared, to
     /// prevent accidental input.
-    pub async fn let_time_pass(&self) {
-        const SECOND: &str = "const now = performance.now.bind(performance); performance.now = () => now() + 1000;";
-        self.execute(SECOND, Vec::new()).await.unwrap();
+    pub async fn advance_clock(&self) {
+        const ADVANCE_CLOCK_SCRIPT: &str =
+            "const now = performance.now.bind(performance); performance.now = () => now() + 1000;";
+        self.execute(ADVANCE_CLOCK_SCRIPT, Vec::new()).await.unwrap();
     }
 
     /// Holds Enter down, with key repeat.
     pub async fn hold_enter(&self) {
         let devtools = self.cdp();
-        let enter = |kind: &str, is_repeated: bool| {
+        let send_enter = |kind: &str, is_repeated: bool| {
             let key = json!({"type": kind, "key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13, "text": "\r",
                 "autoRepeat": is_repeated});
             devtools.send_raw("Input.dispatchKeyEvent", key)
         };
-        enter("keyDown", false).await.unwrap();
+        send_enter("keyDown", false).await.unwrap();
         for _ in 0..5 {
-            self.let_time_pass().await;
-            enter("keyDown", true).await.unwrap();
+            self.advance_clock().await;
+            send_enter("keyDown", true).await.unwrap();
         }
-        enter("keyUp", false).await.unwrap();
+        send_enter("keyUp", false).await.unwrap();
     }
 
     /// Sends SIGKILL to the browser, which is a child of the driver process.
     pub async fn kill(self) {
-        let driver = self._process.id().unwrap();
-        let children = fs::read_to_string(format!("/proc/{driver}/task/{driver}/children")).unwrap();
-        for browser in children.split_whitespace() {
-            kill_process(Pid::from_raw(browser.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        let driver_pid = self._process.id().unwrap();
+        let children = fs::read_to_string(format!("/proc/{driver_pid}/task/{driver_pid}/children")).unwrap();
+        for browser_pid in children.split_whitespace() {
+            kill_process(Pid::from_raw(browser_pid.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
         }
     }
 
     /// Presses Tab until the element with the given accessible name has focus.
     pub async fn tab_to(&self, name: &str) {
-        const NAME: &str = "const e = document.activeElement;
+        const FOCUSED_NAME_SCRIPT: &str = "const e = document.activeElement;
             return (e.ariaLabel ?? e.labels?.[0]?.innerText ?? e.innerText ?? '').trim();";
-        let mut passed = Vec::new();
-        while passed.len() < 50 {
+        let mut visited = Vec::new();
+        while visited.len() < 50 {
             self.press(Key::Tab).await;
-            let found: String = self.execute(NAME, Vec::new()).await.unwrap().convert().unwrap();
-            if found.starts_with(name) {
+            let focused: String = self.execute(FOCUSED_NAME_SCRIPT, Vec::new()).await.unwrap().convert().unwrap();
+            if focused.starts_with(name) {
                 return;
             }
-            passed.push(found);
+            visited.push(focused);
         }
-        panic!("Tab does not come to {name:?}, only to {passed:#?}");
+        panic!("Tab never reached {name:?}; visited {visited:#?}");
     }
 
-    /// Waits for a visible element that matches `css` and contains `text`.
-    pub async fn shows(&self, css: &str, text: &str) -> WebElement {
-        let deadline = now() + DEADLINE;
+    /// Waits for a visible element that matches `selector` and contains `text`.
+    pub async fn wait_for_text(&self, selector: &str, text: &str) -> WebElement {
+        let deadline = now() + WAIT_TIMEOUT;
         let find = async || {
-            let query = self.query(By::Css(css)).wait(DEADLINE, LOOK).with_text(StringMatch::new(text).partial());
+            let query = self
+                .query(By::Css(selector))
+                .wait(WAIT_TIMEOUT, POLL_INTERVAL)
+                .with_text(StringMatch::new(text).partial());
             query.and_displayed().first().await
         };
-        let mut found = find().await;
+        let mut result = find().await;
         // Retry if the page replaced the element between finding it and reading its text.
-        while found.as_ref().is_err_and(|error| error.to_string().contains("stale element")) && now() < deadline {
-            found = find().await;
+        while result.as_ref().is_err_and(|error| error.to_string().contains("stale element")) && now() < deadline {
+            result = find().await;
         }
-        match found {
+        match result {
             Ok(element) => element,
             Err(error) => {
                 let page = self.find(By::Tag("body")).await.unwrap().text().await.unwrap();
                 let log = self.browser_log().await.unwrap();
-                panic!("{css} does not show {text:?}: {error}\n--- the page\n{page}\n--- its log\n{log:#?}")
+                panic!("{selector} does not show {text:?}: {error}\n--- page text\n{page}\n--- browser log\n{log:#?}")
             }
         }
     }
 
     /// Returns the cross-origin URLs requested since the last call.
-    pub async fn requests_elsewhere(&self, page: &str) -> Vec<String> {
-        let own: String = page.split_inclusive('/').take(3).collect();
-        let url = |message: &str| {
+    pub async fn external_requests(&self, page: &str) -> Vec<String> {
+        let origin: String = page.split_inclusive('/').take(3).collect();
+        let extract_url = |message: &str| {
             let event: Value = serde_json::from_str(message).unwrap();
             let parameters = &event["message"]["params"];
             let url = parameters["request"]["url"].as_str().or(parameters["url"].as_str());
@@ -162,18 +168,18 @@ impl Browser {
                 .map(str::to_owned)
         };
         let log = self.get_log("performance").await.unwrap();
-        let urls = log.iter().filter_map(|entry| url(&entry.message));
-        urls.filter(|url| !["blob:", "data:", &own].iter().any(|start| url.starts_with(start))).collect()
+        let urls = log.iter().filter_map(|entry| extract_url(&entry.message));
+        urls.filter(|url| !["blob:", "data:", &origin].iter().any(|prefix| url.starts_with(prefix))).collect()
     }
 
     /// Saves a screenshot to `target/tmp/NAME.png` for manual inspection.
-    pub async fn photograph(&self, name: &str) {
+    pub async fn save_screenshot(&self, name: &str) {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name).with_extension("png");
         self.screenshot(&path).await.unwrap();
     }
 }
 
-const FILES: Files = Files {
+const TEST_PAGE: PageAssets = PageAssets {
     html: "<!doctype html><meta name=viewport content='width=device-width'><link rel=stylesheet href=style.css>\
            <button>Ask</button><p></p><script type=module src=script.js></script>",
     style: include_str!("../../../crates/client/src/web/common.css"),
@@ -186,21 +192,24 @@ const FILES: Files = Files {
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_works_by_keyboard_and_asks_no_other_host() {
-    let _shared = testkit::MACHINE.read().await;
+async fn page_is_keyboard_accessible_and_makes_no_external_requests() {
+    let _shared = testkit::HOST_LOCK.read().await;
     let browser = Browser::start().await;
-    let answer = |config: &mut actix_web::web::ServiceConfig| {
+    let configure_routes = |config: &mut actix_web::web::ServiceConfig| {
         config.route("/width", actix_web::web::get().to(|| async { "an answer" }));
     };
-    let (page, other) = (Page::open(0, FILES, answer).unwrap(), Page::open(0, FILES, answer).unwrap());
+    let (page, other_page) = (
+        PageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
+        PageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
+    );
     browser.goto(&page.address).await.unwrap();
     browser.press(Key::Tab + Key::Enter).await;
-    browser.shows("p", "an answer and 360 pixels").await;
-    browser.photograph("keyboard").await;
-    assert_eq!(browser.requests_elsewhere(&page.address).await, [""; 0]);
+    browser.wait_for_text("p", "an answer and 360 pixels").await;
+    browser.save_screenshot("keyboard").await;
+    assert_eq!(browser.external_requests(&page.address).await, [""; 0]);
     // Verify that the check detects a request to another origin.
-    browser.goto(&other.address).await.unwrap();
-    assert!(!browser.requests_elsewhere(&page.address).await.is_empty());
+    browser.goto(&other_page.address).await.unwrap();
+    assert!(!browser.external_requests(&page.address).await.is_empty());
     drop(page);
-    drop(other);
+    drop(other_page);
 }

@@ -1,13 +1,13 @@
 //! The highest cluster version that this binary supports.
 
-use crate::protocol::cluster_version::Level;
+use crate::protocol::cluster_version::ClusterVersion;
 
 /// Returns the highest supported cluster version. In debug builds, `CLOUD_NEWEST` overrides it so that tests can
 /// simulate another release.
-pub fn newest_level() -> Level {
+pub fn max_supported_version() -> ClusterVersion {
     #[cfg(debug_assertions)]
-    if let Some(level) = std::env::var("CLOUD_NEWEST").ok().and_then(|text| text.parse().ok()) {
-        return Level(level);
+    if let Some(version) = std::env::var("CLOUD_NEWEST").ok().and_then(|text| text.parse().ok()) {
+        return ClusterVersion(version);
     }
-    Level::NEWEST
+    ClusterVersion::NEWEST
 }

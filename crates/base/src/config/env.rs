@@ -8,10 +8,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use log::LevelFilter;
 
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
-use super::validate::MOST_MS;
+use super::validate::MAX_MS;
 use crate::id::NodeId;
 use crate::protocol::address::Address;
-use crate::units::parse::whole;
+use crate::units::parse::integer_parser;
 
 /// This node's ID. If unset, all other variables are ignored.
 pub const NODE_ID: &str = "NODE_ID";
@@ -22,7 +22,7 @@ pub const PEERS_JSON: &str = "PEERS_JSON";
 /// The log level.
 pub const LOG_LEVEL: &str = "LOG_LEVEL";
 /// The Raft timing variables, each paired with the configuration key that it overrides.
-const TIMINGS: [(&str, &str); 3] = [
+const TIMING_VARS: [(&str, &str); 3] = [
     ("HEARTBEAT_MS", "election.raft_heartbeat_ms"),
     ("ELECTION_MIN_MS", "election.raft_election_min_ms"),
     ("ELECTION_MAX_MS", "election.raft_election_max_ms"),
@@ -30,16 +30,16 @@ const TIMINGS: [(&str, &str); 3] = [
 
 /// The environment variables that are set, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Variables(BTreeMap<&'static str, String>);
+pub struct EnvOverrides(BTreeMap<&'static str, String>);
 
-impl Variables {
+impl EnvOverrides {
     /// Reads each variable with `read`, treating empty values as unset. Returns `None` without `NODE_ID`, because many
     /// environments set `PORT` for other programs.
-    pub fn new(read: impl Fn(&str) -> Option<String>) -> Option<Variables> {
-        let names = [NODE_ID, PORT, PEERS_JSON, LOG_LEVEL].into_iter().chain(TIMINGS.map(|(name, _)| name));
-        let texts = names.filter_map(|name| Some((name, read(name)?.replace(char::is_control, " "))));
-        let texts: BTreeMap<_, _> = texts.filter(|(_, text)| !text.trim().is_empty()).collect();
-        texts.contains_key(NODE_ID).then_some(Variables(texts))
+    pub fn new(read: impl Fn(&str) -> Option<String>) -> Option<EnvOverrides> {
+        let names = [NODE_ID, PORT, PEERS_JSON, LOG_LEVEL].into_iter().chain(TIMING_VARS.map(|(name, _)| name));
+        let values = names.filter_map(|name| Some((name, read(name)?.replace(char::is_control, " "))));
+        let values: BTreeMap<_, _> = values.filter(|(_, text)| !text.trim().is_empty()).collect();
+        values.contains_key(NODE_ID).then_some(EnvOverrides(values))
     }
 
     /// Removes a variable that is overridden by a flag or another variable, and returns its value.
@@ -52,7 +52,7 @@ impl Variables {
     /// # Errors
     /// Returns [`ConfigError::Variable`] if `NODE_ID` is missing or invalid.
     pub fn node(&self) -> Result<NodeId, ConfigError> {
-        self.value(NODE_ID, str::parse)?.ok_or_else(|| wrong(NODE_ID, "it is missing"))
+        self.parse_var(NODE_ID, str::parse)?.ok_or_else(|| variable_error(NODE_ID, "it is missing"))
     }
 
     /// Returns the log level, if `LOG_LEVEL` is set.
@@ -60,7 +60,7 @@ impl Variables {
     /// # Errors
     /// Returns [`ConfigError::Variable`] if the value is not a valid log level.
     pub fn log_level(&self) -> Result<Option<LevelFilter>, ConfigError> {
-        self.value(LOG_LEVEL, |text| {
+        self.parse_var(LOG_LEVEL, |text| {
             text.parse().map_err(|_| format!("\"{text}\" is no level: use error, warn, info, debug, trace or off"))
         })
     }
@@ -74,15 +74,17 @@ impl Variables {
         self.apply_timings(config)?;
         let id = self.node()?;
         let port = match listen {
-            None => self.value(PORT, whole(1..=u16::MAX))?.map(|port| (port, PORT.to_owned())),
+            None => self.parse_var(PORT, integer_parser(1..=u16::MAX))?.map(|port| (port, PORT.to_owned())),
             from_flag => from_flag,
         };
-        if let Some(nodes) = self.value(PEERS_JSON, nodes)? {
+        if let Some(nodes) = self.parse_var(PEERS_JSON, parse_peers_json)? {
             config.nodes = nodes;
-            config.origins.note("nodes", PEERS_JSON);
-            match (config.node(id).ok().map(|own| own.http.port()), &port) {
-                (Some(listed), Some((port, by))) if listed != *port => {
-                    log::warn!("node {id}: port {listed} from {PEERS_JSON} is not used, since {by} says {port}");
+            config.origins.record("nodes", PEERS_JSON);
+            match (config.node(id).ok().map(|node_config| node_config.http.port()), &port) {
+                (Some(listed_port), Some((port, source))) if listed_port != *port => {
+                    log::warn!(
+                        "node {id}: port {listed_port} from {PEERS_JSON} is not used, since {source} says {port}"
+                    );
                 }
                 (Some(_), _) => {}
                 (None, Some((port, _))) => {
@@ -90,21 +92,21 @@ impl Variables {
                     config.nodes.push(ConfiguredNode { id, http, peer: None });
                 }
                 (None, None) => {
-                    return Err(wrong(PORT, "it is missing: say where this node listens, as in PORT=8001"));
+                    return Err(variable_error(PORT, "it is missing: say where this node listens, as in PORT=8001"));
                 }
             }
             config.nodes.sort_by_key(|node| node.id);
-            let is_here = |node: &ConfiguredNode| node.http.is_loopback();
-            if config.node(id).is_ok_and(is_here) && !config.nodes.iter().all(is_here) {
-                let example = format!(
+            let is_local = |node: &ConfiguredNode| node.http.is_loopback();
+            if config.node(id).is_ok_and(is_local) && !config.nodes.iter().all(is_local) {
+                let message = format!(
                     "list node {id} too, where other machines find it, as in \"{id}\":\"https://10.0.0.1:8001\""
                 );
-                return Err(wrong(PEERS_JSON, &example));
+                return Err(variable_error(PEERS_JSON, &message));
             }
         }
-        if let (Some((port, by)), Some(own)) = (port, config.nodes.iter_mut().find(|node| node.id == id)) {
-            own.http = own.http.with_port(port);
-            config.origins.note(&format!("nodes.{id}"), by);
+        if let (Some((port, source)), Some(node_config)) = (port, config.nodes.iter_mut().find(|node| node.id == id)) {
+            node_config.http = node_config.http.with_port(port);
+            config.origins.record(&format!("nodes.{id}"), source);
         }
         // The configuration was valid before the overrides, so any error is caused by them. Include them in the
         // message.
@@ -112,46 +114,46 @@ impl Variables {
     }
 
     fn apply_timings(&self, config: &mut ClusterConfig) -> Result<(), ConfigError> {
-        let numbers = &mut config.election;
+        let election = &mut config.election;
         let fields =
-            [&mut numbers.raft_heartbeat_ms, &mut numbers.raft_election_min_ms, &mut numbers.raft_election_max_ms];
-        for (field, (name, key)) in fields.into_iter().zip(TIMINGS) {
-            if let Some(value) = self.value(name, whole(1..=MOST_MS))? {
+            [&mut election.raft_heartbeat_ms, &mut election.raft_election_min_ms, &mut election.raft_election_max_ms];
+        for (field, (name, key)) in fields.into_iter().zip(TIMING_VARS) {
+            if let Some(value) = self.parse_var(name, integer_parser(1..=MAX_MS))? {
                 *field = value;
-                config.origins.note(key, name);
+                config.origins.record(key, name);
             }
         }
-        let [heartbeat, shortest, longest] =
-            [numbers.raft_heartbeat_ms, numbers.raft_election_min_ms, numbers.raft_election_max_ms];
-        if heartbeat < shortest && shortest < longest {
+        let [heartbeat, election_min, election_max] =
+            [election.raft_heartbeat_ms, election.raft_election_min_ms, election.raft_election_max_ms];
+        if heartbeat < election_min && election_min < election_max {
             return Ok(());
         }
         Err(ConfigError::Variable(format!(
-            "HEARTBEAT_MS {heartbeat}, ELECTION_MIN_MS {shortest} and ELECTION_MAX_MS {longest} do not fit one another: each must be less than \
+            "HEARTBEAT_MS {heartbeat}, ELECTION_MIN_MS {election_min} and ELECTION_MAX_MS {election_max} do not fit one another: each must be less than \
              the next, as in 100, 400 and 600; set all three"
         )))
     }
 
-    fn value<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
+    fn parse_var<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
         let text = self.0.get(name).map(|text| text.trim());
-        text.map(parse).transpose().map_err(|reason| wrong(name, &reason))
+        text.map(parse).transpose().map_err(|reason| variable_error(name, &reason))
     }
 }
 
 /// Formats each variable as `NAME=value`, for logs and error messages.
-impl fmt::Display for Variables {
+impl fmt::Display for EnvOverrides {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let texts: Vec<String> = self.0.iter().map(|(name, text)| format!("{name}={text}")).collect();
-        formatter.write_str(&texts.join(", "))
+        let pairs: Vec<String> = self.0.iter().map(|(name, text)| format!("{name}={text}")).collect();
+        formatter.write_str(&pairs.join(", "))
     }
 }
 
-fn wrong(name: &str, reason: &str) -> ConfigError {
+fn variable_error(name: &str, reason: &str) -> ConfigError {
     ConfigError::Variable(format!("{name}: {reason}"))
 }
 
 /// Parses the node list in `PEERS_JSON`.
-fn nodes(text: &str) -> Result<Vec<ConfiguredNode>, String> {
+fn parse_peers_json(text: &str) -> Result<Vec<ConfiguredNode>, String> {
     let urls: BTreeMap<String, String> = serde_json::from_str(text).map_err(|error| {
         format!("{error}; write it as in '{{\"2\":\"http://localhost:8002\"}}', in a shell with the single quotes")
     })?;
@@ -159,16 +161,16 @@ fn nodes(text: &str) -> Result<Vec<ConfiguredNode>, String> {
     if urls.len() < text.matches("://").count() {
         return Err("a node stands in it twice: give each its own number".to_owned());
     }
-    let node = |(id, url): (&String, &String)| {
+    let parse_node = |(id, url): (&String, &String)| {
         let id: NodeId = id.parse()?;
-        let http = address(url).map_err(|reason| format!("node {id}: {reason}"))?;
+        let http = parse_node_url(url).map_err(|reason| format!("node {id}: {reason}"))?;
         Ok(ConfiguredNode { id, http, peer: None })
     };
-    urls.iter().map(node).collect()
+    urls.iter().map(parse_node).collect()
 }
 
 /// Parses a URL such as `http://localhost:8002` or `https://10.0.0.2:8001`.
-fn address(url: &str) -> Result<Address, String> {
+fn parse_node_url(url: &str) -> Result<Address, String> {
     let (scheme, address) = url.split_once("://").unwrap_or_default();
     let is_tls = match scheme {
         "http" => false,
@@ -177,7 +179,7 @@ fn address(url: &str) -> Result<Address, String> {
     };
     let address: Address = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
     // Normalize `localhost` to 127.0.0.1, so that both spellings compare equal.
-    let address = address.fixed().map_or(address, Address::from);
+    let address = address.to_socket_addr().map_or(address, Address::from);
     match address.is_loopback() {
         true if is_tls => Err(format!("on one machine nodes speak HTTP: write http://{address}")),
         false if !is_tls => Err(format!(
@@ -195,59 +197,61 @@ mod tests {
 
     const ONLY_NODE_2: &str = r#"{"2":"http://localhost:8002"}"#;
 
-    fn variables(texts: &[(&str, &str)]) -> Option<Variables> {
-        let texts: BTreeMap<_, _> = texts.iter().copied().collect();
-        Variables::new(|name| texts.get(name).map(|text| (*text).to_owned()))
+    fn overrides_from(vars: &[(&str, &str)]) -> Option<EnvOverrides> {
+        let vars: BTreeMap<_, _> = vars.iter().copied().collect();
+        EnvOverrides::new(|name| vars.get(name).map(|text| (*text).to_owned()))
     }
 
-    /// Applies `texts` to the default configuration, as node 1.
-    fn apply_for_node_1(texts: &[(&str, &str)]) -> Result<ClusterConfig, String> {
+    /// Applies `vars` to the default configuration, as node 1.
+    fn apply_for_node_1(vars: &[(&str, &str)]) -> Result<ClusterConfig, String> {
         let mut config = ClusterConfig::default();
-        let variables = variables(&[&[(NODE_ID, "1")], texts].concat()).unwrap();
-        variables.log_level().and_then(|_| variables.apply(&mut config, None)).map_err(|error| error.to_string())?;
+        let overrides = overrides_from(&[&[(NODE_ID, "1")], vars].concat()).unwrap();
+        overrides.log_level().and_then(|_| overrides.apply(&mut config, None)).map_err(|error| error.to_string())?;
         Ok(config)
     }
 
-    fn nodes_of(texts: &[(&str, &str)]) -> String {
-        let nodes = apply_for_node_1(texts).unwrap().nodes;
+    fn format_nodes(vars: &[(&str, &str)]) -> String {
+        let nodes = apply_for_node_1(vars).unwrap().nodes;
         nodes.iter().map(|node| format!("{}={}", node.id, node.http)).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn variables_are_ignored_without_a_node_id_and_empty_ones_count_as_unset() {
-        assert_eq!(variables(&[(PORT, "no port"), (PEERS_JSON, "{")]), None);
-        assert_eq!(variables(&[(NODE_ID, " "), (PORT, "no port")]), None);
+    fn overrides_require_node_id_and_ignore_empty_values() {
+        assert_eq!(overrides_from(&[(PORT, "no port"), (PEERS_JSON, "{")]), None);
+        assert_eq!(overrides_from(&[(NODE_ID, " "), (PORT, "no port")]), None);
         let empty = apply_for_node_1(&[(PORT, ""), (PEERS_JSON, " "), ("HEARTBEAT_MS", "\n"), (LOG_LEVEL, "")]);
         assert_eq!(empty.unwrap(), ClusterConfig::default());
     }
 
     #[test]
-    fn peers_json_replaces_the_configured_nodes_and_may_include_this_node() {
-        assert_eq!(nodes_of(&[(PORT, "8001"), (PEERS_JSON, ONLY_NODE_2)]), "1=127.0.0.1:8001 2=127.0.0.1:8002");
-        let all = r#"{"2":"http://[::1]:8002/","1":"http://localhost:8011"}"#;
-        assert_eq!(nodes_of(&[(PEERS_JSON, all)]), "1=127.0.0.1:8011 2=[::1]:8002");
-        assert_eq!(nodes_of(&[(PEERS_JSON, all), (PORT, "8001")]), "1=127.0.0.1:8001 2=[::1]:8002");
-        assert_eq!(nodes_of(&[(PEERS_JSON, "{}"), (PORT, "8001")]), "1=127.0.0.1:8001");
-        assert_eq!(nodes_of(&[(PORT, "8011")]), "1=127.0.0.1:8011 2=127.0.0.1:8002 3=127.0.0.1:8003");
-        let machines = r#"{"1":"https://node-1:8001","2":"https://10.0.0.2:8001"}"#;
-        assert_eq!(nodes_of(&[(PEERS_JSON, machines)]), "1=node-1:8001 2=10.0.0.2:8001");
+    fn peers_json_replaces_configured_nodes() {
+        assert_eq!(format_nodes(&[(PORT, "8001"), (PEERS_JSON, ONLY_NODE_2)]), "1=127.0.0.1:8001 2=127.0.0.1:8002");
+        let all_nodes = r#"{"2":"http://[::1]:8002/","1":"http://localhost:8011"}"#;
+        assert_eq!(format_nodes(&[(PEERS_JSON, all_nodes)]), "1=127.0.0.1:8011 2=[::1]:8002");
+        assert_eq!(format_nodes(&[(PEERS_JSON, all_nodes), (PORT, "8001")]), "1=127.0.0.1:8001 2=[::1]:8002");
+        assert_eq!(format_nodes(&[(PEERS_JSON, "{}"), (PORT, "8001")]), "1=127.0.0.1:8001");
+        assert_eq!(format_nodes(&[(PORT, "8011")]), "1=127.0.0.1:8011 2=127.0.0.1:8002 3=127.0.0.1:8003");
+        let remote_nodes = r#"{"1":"https://node-1:8001","2":"https://10.0.0.2:8001"}"#;
+        assert_eq!(format_nodes(&[(PEERS_JSON, remote_nodes)]), "1=node-1:8001 2=10.0.0.2:8001");
     }
 
     #[test]
-    fn timing_variables_change_only_rafts_timings() {
-        let [heartbeat, shortest, longest] = TIMINGS.map(|(name, _)| name);
-        for [first, second, third] in [["100", "150", "300"], ["120", "900", "1600"]] {
+    fn timing_variables_affect_only_raft() {
+        let [heartbeat, election_min, election_max] = TIMING_VARS.map(|(name, _)| name);
+        for [heartbeat_ms, min_ms, max_ms] in [["100", "150", "300"], ["120", "900", "1600"]] {
             let election =
-                apply_for_node_1(&[(heartbeat, first), (shortest, second), (longest, third)]).unwrap().election;
-            let numbers = [election.raft_heartbeat_ms, election.raft_election_min_ms, election.raft_election_max_ms];
-            assert_eq!(numbers.map(|number| number.to_string()), [first, second, third]);
+                apply_for_node_1(&[(heartbeat, heartbeat_ms), (election_min, min_ms), (election_max, max_ms)])
+                    .unwrap()
+                    .election;
+            let timings = [election.raft_heartbeat_ms, election.raft_election_min_ms, election.raft_election_max_ms];
+            assert_eq!(timings.map(|timing| timing.to_string()), [heartbeat_ms, min_ms, max_ms]);
             assert_eq!(election.heartbeat_ms, 20, "the heartbeat of the bully strategy is unchanged");
         }
     }
 
     #[test]
-    fn errors_name_the_variable_and_the_reason_and_give_an_example() {
-        for (texts, words) in [
+    fn errors_include_variable_reason_and_example() {
+        for (vars, expected) in [
             (&[(NODE_ID, "worker-7")][..], &["NODE_ID: \"worker-7\" is not a node id", "from 1 to 65535"][..]),
             (&[(PORT, "a\u{1b}b")], &["PORT: \"a b\" is not a whole number from 1"]),
             (&[(PORT, "65000")], &["PORT=65000: ", "node port would be over 65535"]),
@@ -272,8 +276,11 @@ mod tests {
             ),
             (&[(LOG_LEVEL, "loud")], &["LOG_LEVEL: \"loud\" is no level: use error, warn"]),
         ] {
-            let error = apply_for_node_1(texts).unwrap_err();
-            assert!(words.iter().all(|word| error.contains(word)) && !error.contains('\u{1b}'), "{texts:?}: {error}");
+            let error = apply_for_node_1(vars).unwrap_err();
+            assert!(
+                expected.iter().all(|fragment| error.contains(fragment)) && !error.contains('\u{1b}'),
+                "{vars:?}: {error}"
+            );
         }
     }
 }

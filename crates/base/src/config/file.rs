@@ -8,24 +8,24 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::http::HttpRules;
-use super::origins::{DEFAULT, Origins};
+use super::http::HttpConfig;
+use super::origins::{DEFAULT_ORIGIN, Origins};
 use super::secrets::{self, NodeSecrets, SecretsError};
 use super::sections::{
-    ElectionNumbers, FailureNumbers, JobNumbers, LimitNumbers, LinkNumbers, LogNumbers, RecoveryNumbers,
+    ElectionConfig, FailureConfig, JobsConfig, LimitsConfig, LogConfig, RecoveryConfig, ShareLinkConfig,
 };
-use super::tilde::from_home;
+use super::tilde::expand_tilde;
 use super::{legacy_defaults, text_encoding, toml_errors};
 use crate::id::NodeId;
 use crate::protocol::address::Address;
-use crate::protocol::membership::{self, Place};
+use crate::protocol::membership::{self, MemberAddresses};
 
 /// The default configuration path.
 pub const DEFAULT_CONFIG: &str = "config/cluster.toml";
 
 /// The fallback configuration path. A machine that has only a `cloud-node init` bundle has no `config` directory, so
 /// the file is next to the bundle.
-const CONFIG_BESIDE_BUNDLES: &str = "cluster.toml";
+const BUNDLE_CONFIG: &str = "cluster.toml";
 
 /// An error in loading or validating the configuration.
 #[derive(Debug, Error)]
@@ -58,15 +58,15 @@ pub struct ClusterConfig {
     /// Parent of the blob directory (`kept/`), which holds the stored images. Defaults to `data`.
     pub kept: Option<PathBuf>,
     pub nodes: Vec<ConfiguredNode>,
-    pub http: HttpRules,
-    pub election: ElectionNumbers,
+    pub http: HttpConfig,
+    pub election: ElectionConfig,
     /// Log compaction settings.
-    pub log: LogNumbers,
-    pub jobs: JobNumbers,
-    pub failures: FailureNumbers,
-    pub recovery: RecoveryNumbers,
-    pub limits: LimitNumbers,
-    pub links: LinkNumbers,
+    pub log: LogConfig,
+    pub jobs: JobsConfig,
+    pub failures: FailureConfig,
+    pub recovery: RecoveryConfig,
+    pub limits: LimitsConfig,
+    pub links: ShareLinkConfig,
     /// The nodes' log level, unless overridden by `RUST_LOG` or `LOG_LEVEL`. Reloaded on SIGHUP.
     pub log_level: Option<LogLevel>,
     /// The file, flag or environment variable that set each setting.
@@ -80,15 +80,15 @@ impl Default for ClusterConfig {
             data: PathBuf::from("data"),
             secrets: None,
             kept: None,
-            nodes: (1..=3).map(ConfiguredNode::here).collect(),
-            http: HttpRules::default(),
-            election: ElectionNumbers::default(),
-            log: LogNumbers::default(),
-            jobs: JobNumbers::default(),
-            failures: FailureNumbers::default(),
-            recovery: RecoveryNumbers::default(),
-            limits: LimitNumbers::default(),
-            links: LinkNumbers::default(),
+            nodes: (1..=3).map(ConfiguredNode::localhost).collect(),
+            http: HttpConfig::default(),
+            election: ElectionConfig::default(),
+            log: LogConfig::default(),
+            jobs: JobsConfig::default(),
+            failures: FailureConfig::default(),
+            recovery: RecoveryConfig::default(),
+            limits: LimitsConfig::default(),
+            links: ShareLinkConfig::default(),
             log_level: None,
             origins: Origins::default(),
         }
@@ -131,37 +131,38 @@ pub struct ConfiguredNode {
 
 impl ConfiguredNode {
     /// Returns a local node at its default address: 127.0.0.1:8001 for node 1, and so on.
-    pub fn here(id: u16) -> ConfiguredNode {
+    pub fn localhost(id: u16) -> ConfiguredNode {
         let http = SocketAddr::from((Ipv4Addr::LOCALHOST, 8000 + id)).into();
         ConfiguredNode { id: NodeId(id), http, peer: None }
     }
 
     /// Returns the node's HTTP and peer addresses.
-    pub fn place(&self) -> Place {
-        Place::new(self.http.clone(), self.peer_address())
+    pub fn addresses(&self) -> MemberAddresses {
+        MemberAddresses::new(self.http.clone(), self.peer_address())
     }
 
     /// Returns the listen address for peers. If the default port would exceed 65535, returns the HTTP address, which
     /// [`ClusterConfig::validate`] rejects.
     pub fn peer_address(&self) -> Address {
-        let beside = || Place::beside(&self.http).map_or_else(|| self.http.clone(), |place| place.peer);
-        self.peer.clone().unwrap_or_else(beside)
+        let default_peer =
+            || MemberAddresses::from_http(&self.http).map_or_else(|| self.http.clone(), |addresses| addresses.peer);
+        self.peer.clone().unwrap_or_else(default_peer)
     }
 }
 
 /// Returns the explicit path if given, otherwise the first of the two default paths that exists.
-fn file_to_read(named: Option<&Path>) -> Option<&Path> {
-    named.or_else(|| [DEFAULT_CONFIG, CONFIG_BESIDE_BUNDLES].map(Path::new).into_iter().find(|path| path.exists()))
+fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
+    explicit_path.or_else(|| [DEFAULT_CONFIG, BUNDLE_CONFIG].map(Path::new).into_iter().find(|path| path.exists()))
 }
 
 impl ClusterConfig {
-    /// Loads the configuration from `named`. Without a path, tries [`DEFAULT_CONFIG`], then `cluster.toml` in the
+    /// Loads the configuration from `explicit_path`. Without a path, tries [`DEFAULT_CONFIG`], then `cluster.toml` in the
     /// working directory, and finally uses the defaults.
     ///
     /// # Errors
     /// Fails if the given file is missing, a key is unknown, or the values are inconsistent.
-    pub fn load(named: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
-        let Some(path) = file_to_read(named) else { return Ok(ClusterConfig::default()) };
+    pub fn load(explicit_path: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
+        let Some(path) = resolve_config_path(explicit_path) else { return Ok(ClusterConfig::default()) };
         let file = std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
         let text = text_encoding::decode(&file).map_err(|error| invalid(error.to_string()))?;
@@ -169,14 +170,14 @@ impl ClusterConfig {
         let value_error_message = |error| invalid(toml_errors::value_error_message(&text, &error));
         // Deserialize the text before the table of overrides, because only errors from the text have line numbers.
         toml::from_str::<ClusterConfig>(&text).map_err(value_error_message)?;
-        let chosen = legacy_defaults::chosen(file);
-        let origins = Origins::of_file(path, &chosen);
-        let mut config: ClusterConfig = chosen.try_into().map_err(value_error_message)?;
+        let overrides = legacy_defaults::migrate_legacy_timings(file);
+        let origins = Origins::from_file(path, &overrides);
+        let mut config: ClusterConfig = overrides.try_into().map_err(value_error_message)?;
         config.origins = origins;
-        config.data = from_home(config.data);
-        config.secrets = config.secrets.map(from_home);
-        config.kept = config.kept.map(from_home);
-        config.jobs.cover = config.jobs.cover.map(from_home);
+        config.data = expand_tilde(config.data);
+        config.secrets = config.secrets.map(expand_tilde);
+        config.kept = config.kept.map(expand_tilde);
+        config.jobs.cover = config.jobs.cover.map(expand_tilde);
         config.validate()?;
         Ok(config)
     }
@@ -185,9 +186,9 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// See [`load`](Self::load).
-    pub fn text_with_nodes(named: Option<&Path>, count: u16) -> Result<String, ConfigError> {
-        ClusterConfig::load(named)?;
-        let mut table = match file_to_read(named) {
+    pub fn text_with_nodes(explicit_path: Option<&Path>, count: u16) -> Result<String, ConfigError> {
+        ClusterConfig::load(explicit_path)?;
+        let mut table = match resolve_config_path(explicit_path) {
             None => toml::Table::new(),
             Some(path) => {
                 let file = std::fs::read(path);
@@ -196,7 +197,7 @@ impl ClusterConfig {
                 toml::from_str(&text).unwrap_or_default()
             }
         };
-        let nodes: Vec<ConfiguredNode> = (1..=count).map(ConfiguredNode::here).collect();
+        let nodes: Vec<ConfiguredNode> = (1..=count).map(ConfiguredNode::localhost).collect();
         let invalid = |error: toml::ser::Error| ConfigError::Contradiction(error.to_string());
         table.insert("nodes".to_owned(), toml::Value::try_from(nodes).map_err(invalid)?);
         toml::to_string(&table).map_err(invalid)
@@ -207,10 +208,11 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// See [`load`](Self::load).
-    pub fn load_for(bundle: &Path, named: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
-        let beside = bundle.with_file_name(CONFIG_BESIDE_BUNDLES);
-        let is_beside = named.is_none() && !Path::new(DEFAULT_CONFIG).exists() && beside.exists();
-        Self::load(if is_beside { Some(&beside) } else { named })
+    pub fn load_for(bundle: &Path, explicit_path: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
+        let bundle_config = bundle.with_file_name(BUNDLE_CONFIG);
+        let use_bundle_config =
+            explicit_path.is_none() && !Path::new(DEFAULT_CONFIG).exists() && bundle_config.exists();
+        Self::load(if use_bundle_config { Some(&bundle_config) } else { explicit_path })
     }
 
     /// Looks up a node by ID.
@@ -225,8 +227,8 @@ impl ClusterConfig {
     }
 
     /// Returns a warning if the cluster tolerates fewer failures than its size suggests.
-    pub fn warning_of_size(&self) -> Option<String> {
-        membership::warning_of_size(self.nodes.len())
+    pub fn size_warning(&self) -> Option<String> {
+        membership::cluster_size_warning(self.nodes.len())
     }
 
     /// Returns a node's client URL: `http://HOST:PORT`, or `https://HOST:PORT` with TLS.
@@ -235,7 +237,7 @@ impl ClusterConfig {
     }
 
     /// The directory in which this machine's nodes store blobs.
-    pub fn kept_directory(&self) -> PathBuf {
+    pub fn blob_directory(&self) -> PathBuf {
         // Use a dedicated subdirectory, because the configured directory may be shared with other files and users.
         self.kept.as_ref().unwrap_or(&self.data).join("kept")
     }
@@ -249,14 +251,14 @@ impl ClusterConfig {
     /// generated if missing.
     pub fn node_secrets(&self, node: NodeId) -> Result<NodeSecrets, SecretsError> {
         match &self.secrets {
-            Some(bundle) => secrets::of_bundle(bundle, node),
-            None => secrets::of_one_machine(&self.secrets_directory(), node),
+            Some(bundle) => secrets::load_bundle(bundle, node),
+            None => secrets::load_or_create(&self.secrets_directory(), node),
         }
     }
 
     /// Whether the node list was set explicitly, rather than being the default local cluster.
-    pub fn names_nodes(&self) -> bool {
-        self.origins.of("nodes") != DEFAULT
+    pub fn has_explicit_nodes(&self) -> bool {
+        self.origins.get("nodes") != DEFAULT_ORIGIN
     }
 
     /// The directory that holds a node's log and snapshots.
@@ -272,7 +274,8 @@ impl ClusterConfig {
         };
         // `cloud-node rescue` also keeps old directories here. Their suffix after `node-` is not a node ID, so they are
         // skipped.
-        let node = |path: PathBuf| Some((path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?, path));
-        Ok(entries.flatten().filter_map(|entry| node(entry.path())).collect())
+        let parse_entry =
+            |path: PathBuf| Some((path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?, path));
+        Ok(entries.flatten().filter_map(|entry| parse_entry(entry.path())).collect())
     }
 }

@@ -7,10 +7,10 @@ use crate::protocol::address::Address;
 /// The `[http]` section.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct HttpRules {
+pub struct HttpConfig {
     /// TLS mode of the HTTP listener.
     pub tls: HttpTls,
-    /// Additional allowed `Host` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
+    /// Additional allowed `HostInfo` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
     /// `localhost` are always allowed.
     pub hosts: Vec<String>,
     /// Maximum number of concurrent client connections. Additional connections wait for a free slot.
@@ -25,9 +25,9 @@ pub struct HttpRules {
     pub drain_s: f64,
 }
 
-impl Default for HttpRules {
+impl Default for HttpConfig {
     fn default() -> Self {
-        HttpRules {
+        HttpConfig {
             tls: HttpTls::Auto,
             hosts: Vec::new(),
             connections: 12_288,
@@ -51,7 +51,7 @@ pub enum HttpTls {
     Never,
 }
 
-impl HttpRules {
+impl HttpConfig {
     /// Returns whether `address` is served over TLS.
     pub fn is_tls(&self, address: &Address) -> bool {
         match self.tls {

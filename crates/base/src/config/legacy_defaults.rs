@@ -5,11 +5,11 @@
 
 use toml::{Table, Value};
 
-use super::ElectionNumbers;
+use super::ElectionConfig;
 
 /// The first release's timings, as (section, key, value). The three Raft timings come first, because they must be
 /// mutually consistent.
-const FIRST_RELEASE: [(&str, &str, i64); 11] = [
+const LEGACY_TIMINGS: [(&str, &str, i64); 11] = [
     ("election", "raft_heartbeat_ms", 50),
     ("election", "raft_election_min_ms", 200),
     ("election", "raft_election_max_ms", 300),
@@ -28,28 +28,29 @@ const FIRST_RELEASE: [(&str, &str, i64); 11] = [
 ///
 /// If the file still sets some Raft timings that conflict with the current defaults for the rest, the rest fall back to
 /// their legacy values.
-pub fn chosen(mut file: Table) -> Table {
-    let is_copied = |(section, key, first): &(&str, &str, i64)| {
+pub fn migrate_legacy_timings(mut file: Table) -> Table {
+    let is_legacy_default = |(section, key, legacy_value): &(&str, &str, i64)| {
         let value = file.get(*section).and_then(|section| section.get(*key));
-        value.is_none_or(|value| value.as_integer() == Some(*first))
+        value.is_none_or(|value| value.as_integer() == Some(*legacy_value))
     };
-    let raft_timings = &FIRST_RELEASE[..3];
-    let copied_timings = [&FIRST_RELEASE[..], raft_timings].into_iter().find(|timings| timings.iter().all(is_copied));
-    for (section, key, _) in copied_timings.unwrap_or_default() {
+    let raft_timings = &LEGACY_TIMINGS[..3];
+    let stale_timings =
+        [&LEGACY_TIMINGS[..], raft_timings].into_iter().find(|timings| timings.iter().all(is_legacy_default));
+    for (section, key, _) in stale_timings.unwrap_or_default() {
         if let Some(Value::Table(section)) = file.get_mut(*section) {
             section.remove(*key);
         }
     }
     if let Some(Value::Table(election)) = file.get_mut("election") {
-        let today = ElectionNumbers::default();
-        let today = [today.raft_heartbeat_ms, today.raft_election_min_ms, today.raft_election_max_ms];
-        let number = |((_, key, _), today): (&(&str, &str, i64), u64)| match election.get(*key) {
-            Some(chosen) => chosen.as_integer(),
-            None => i64::try_from(today).ok(),
+        let defaults = ElectionConfig::default();
+        let defaults = [defaults.raft_heartbeat_ms, defaults.raft_election_min_ms, defaults.raft_election_max_ms];
+        let effective_value = |((_, key, _), default): (&(&str, &str, i64), u64)| match election.get(*key) {
+            Some(configured) => configured.as_integer(),
+            None => i64::try_from(default).ok(),
         };
-        if !raft_timings.iter().zip(today).map(number).is_sorted_by(|one, next| one < next) {
-            for (_, key, first) in raft_timings {
-                election.entry(*key).or_insert(Value::Integer(*first));
+        if !raft_timings.iter().zip(defaults).map(effective_value).is_sorted_by(|previous, next| previous < next) {
+            for (_, key, legacy_value) in raft_timings {
+                election.entry(*key).or_insert(Value::Integer(*legacy_value));
             }
         }
     }
@@ -61,40 +62,40 @@ mod tests {
     use super::*;
     use crate::config::ClusterConfig;
 
-    fn election(text: &str) -> ElectionNumbers {
-        let config: ClusterConfig = chosen(toml::from_str(text).unwrap()).try_into().unwrap();
+    fn load_election_config(text: &str) -> ElectionConfig {
+        let config: ClusterConfig = migrate_legacy_timings(toml::from_str(text).unwrap()).try_into().unwrap();
         config.validate().unwrap();
         config.election
     }
 
     #[test]
-    fn copied_timings_of_the_first_release_become_the_defaults() {
-        let mut copy = String::new();
-        for (section, key, value) in FIRST_RELEASE {
-            let head = format!("[{section}]\n");
-            if !copy.contains(&head) {
-                copy += &head;
+    fn legacy_timings_are_replaced_by_defaults() {
+        let mut legacy_file = String::new();
+        for (section, key, value) in LEGACY_TIMINGS {
+            let section_header = format!("[{section}]\n");
+            if !legacy_file.contains(&section_header) {
+                legacy_file += &section_header;
             }
-            copy += &format!("{key} = {value}\n");
+            legacy_file += &format!("{key} = {value}\n");
         }
-        assert_eq!(election(&copy), ElectionNumbers::default());
-        assert_eq!(election(""), ElectionNumbers::default());
-        let changed = election(&copy.replace("suspicion_ms = 150", "suspicion_ms = 200"));
+        assert_eq!(load_election_config(&legacy_file), ElectionConfig::default());
+        assert_eq!(load_election_config(""), ElectionConfig::default());
+        let changed = load_election_config(&legacy_file.replace("suspicion_ms = 150", "suspicion_ms = 200"));
         assert_eq!((changed.suspicion_ms, changed.raft_heartbeat_ms, changed.round_timeout_ms), (200, 400, 60));
     }
 
     /// Files accepted by the first release remain valid. Where possible, omitted timings use the current defaults,
     /// which also work on high-latency networks.
     #[test]
-    fn raft_timings_that_a_file_omits_fit_those_that_it_sets() {
-        let raft = |text: &str| {
-            let numbers = election(&format!("[election]\n{text}\n"));
-            [numbers.raft_heartbeat_ms, numbers.raft_election_min_ms, numbers.raft_election_max_ms]
+    fn omitted_raft_timings_are_consistent_with_explicit_ones() {
+        let raft_timings = |text: &str| {
+            let config = load_election_config(&format!("[election]\n{text}\n"));
+            [config.raft_heartbeat_ms, config.raft_election_min_ms, config.raft_election_max_ms]
         };
-        let [heartbeat, shortest, longest] = raft("suspicion_ms = 200");
-        assert_eq!(raft("raft_election_max_ms = 500"), [50, 200, 500]);
-        assert_eq!(raft("raft_election_min_ms = 250"), [50, 250, 300]);
-        assert_eq!(raft("raft_election_max_ms = 4000"), [heartbeat, shortest, 4000]);
-        assert_eq!(raft("raft_heartbeat_ms = 100"), [100, shortest, longest]);
+        let [heartbeat, election_min, election_max] = raft_timings("suspicion_ms = 200");
+        assert_eq!(raft_timings("raft_election_max_ms = 500"), [50, 200, 500]);
+        assert_eq!(raft_timings("raft_election_min_ms = 250"), [50, 250, 300]);
+        assert_eq!(raft_timings("raft_election_max_ms = 4000"), [heartbeat, election_min, 4000]);
+        assert_eq!(raft_timings("raft_heartbeat_ms = 100"), [100, election_min, election_max]);
     }
 }

@@ -41,31 +41,31 @@ impl ClusterConfig {
                 value => _ = values.insert(name, Some(value)),
             }
         }
-        let setting = |(key, value): (String, Option<Value>)| {
-            let origin = self.origins.of(&key).to_owned();
+        let to_setting = |(key, value): (String, Option<Value>)| {
+            let origin = self.origins.get(&key).to_owned();
             (key, Setting { value, origin })
         };
-        Ok(values.into_iter().map(setting).collect())
+        Ok(values.into_iter().map(to_setting).collect())
     }
 }
 
 /// Formats the settings as a valid `cluster.toml`, with each setting's origin in a trailing comment.
-pub fn as_file(settings: &Settings) -> String {
-    let (mut text, mut is_among_nodes) = (String::new(), false);
+pub fn format_settings(settings: &Settings) -> String {
+    let (mut text, mut in_nodes_array) = (String::new(), false);
     for (key, Setting { value, origin }) in settings {
         let is_node = key.starts_with("nodes.");
-        if is_node != is_among_nodes {
+        if is_node != in_nodes_array {
             text += if is_node { "nodes = [\n" } else { "]\n" };
-            is_among_nodes = is_node;
+            in_nodes_array = is_node;
         }
-        let setting = match value {
+        let line = match value {
             Some(node) if is_node => format!("    {node},"),
             Some(value) => format!("{key} = {value}"),
             None => format!("# {key} is not set"),
         };
         // A file path may contain a newline, which would terminate the comment.
         let origin = origin.replace(char::is_control, "?");
-        let _ = writeln!(text, "{setting:<44} # {origin}");
+        let _ = writeln!(text, "{line:<44} # {origin}");
     }
     text
 }
@@ -76,16 +76,16 @@ mod tests {
     use crate::config::tests::parse;
 
     #[test]
-    fn the_listing_is_a_valid_file_with_the_same_settings() {
+    fn listing_round_trips_as_config_file() {
         let text = "data = \"a 'b' # \\u001b\"\nsecrets = \"s\"\nelection.prefer = [2, 1]\n[jobs]\nworkers = 3\n[[nodes]]\nid = 1\n\
             http = \"localhost:8002\"\n[[nodes]]\nid = 2\nhttp = \"[::1]:1\"\npeer = \"[::1]:2\"\n";
         let mut config = parse(text).unwrap();
-        config.origins.note("nodes.2", "--listen");
-        config.origins.note("jobs.workers", "a\nb");
-        let shown = as_file(&config.settings().unwrap());
-        let again = parse(&shown).unwrap();
-        assert_eq!(ClusterConfig { origins: config.origins.clone(), ..again }, config, "{shown}");
-        for (start, origin) in [
+        config.origins.record("nodes.2", "--listen");
+        config.origins.record("jobs.workers", "a\nb");
+        let listing = format_settings(&config.settings().unwrap());
+        let reparsed = parse(&listing).unwrap();
+        assert_eq!(ClusterConfig { origins: config.origins.clone(), ..reparsed }, config, "{listing}");
+        for (prefix, origin) in [
             ("election.heartbeat_ms = 20  ", " # default"),
             ("data = ", "cluster.toml"),
             ("{ http = \"localhost:8002\"", "cluster.toml"),
@@ -93,7 +93,8 @@ mod tests {
             ("jobs.workers = 3", " # a?b"),
             ("# jobs.cover is not set", " # default"),
         ] {
-            let line = shown.lines().find(|line| line.trim().starts_with(start)).unwrap_or_else(|| panic!("{shown}"));
+            let line =
+                listing.lines().find(|line| line.trim().starts_with(prefix)).unwrap_or_else(|| panic!("{listing}"));
             assert!(line.ends_with(origin), "{line}");
         }
     }

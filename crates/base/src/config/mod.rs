@@ -17,14 +17,14 @@ mod toml_errors;
 mod validate;
 mod version;
 
-pub use cluster_version::newest_level;
+pub use cluster_version::max_supported_version;
 pub use file::{ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG};
-pub use http::{HttpRules, HttpTls};
-pub use listing::{Setting, Settings, as_file};
+pub use http::{HttpConfig, HttpTls};
+pub use listing::{Setting, Settings, format_settings};
 pub use origins::Origins;
-pub use sections::{ElectionNumbers, FailureNumbers, JobNumbers, LimitNumbers, RecoveryNumbers, StrategyName};
-pub use tilde::{from_home, parse_arguments, parse_as, with_home};
-pub use version::with_build;
+pub use sections::{ElectionConfig, FailureConfig, JobsConfig, LimitsConfig, RecoveryConfig, StrategyName};
+pub use tilde::{expand_tilde, parse_arguments, parse_with_command, with_tilde_expansion};
+pub use version::with_build_id;
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 /// The origin reported for a setting left at its default.
-pub const DEFAULT: &str = "default";
+pub const DEFAULT_ORIGIN: &str = "default";
 
 /// The origins of all explicitly set settings. Keys match the configuration file, such as `jobs.workers`. `nodes` is
 /// the node list, and `nodes.2` is the entry for node 2.
@@ -25,21 +25,21 @@ impl PartialEq for Origins {
 
 impl Origins {
     /// Records `path` as the origin of every setting in the file.
-    pub(super) fn of_file(path: &Path, file: &Table) -> Origins {
+    pub(super) fn from_file(path: &Path, table: &Table) -> Origins {
         let mut origins = Origins { file: Some(path.to_owned()), ..Origins::default() };
-        for (name, value) in file {
+        for (name, value) in table {
             match value {
                 Value::Table(section) => {
-                    section.keys().for_each(|key| origins.note(&format!("{name}.{key}"), path.display()));
+                    section.keys().for_each(|key| origins.record(&format!("{name}.{key}"), path.display()));
                 }
-                _ => origins.note(name, path.display()),
+                _ => origins.record(name, path.display()),
             }
         }
         origins
     }
 
     /// Records the origin of a setting: a file, a flag or an environment variable.
-    pub fn note(&mut self, key: &str, origin: impl ToString) {
+    pub fn record(&mut self, key: &str, origin: impl ToString) {
         self.by_key.insert(key.to_owned(), origin.to_string());
     }
 
@@ -49,8 +49,8 @@ impl Origins {
     }
 
     /// Returns the origin of a setting. A node entry falls back to the origin of the `nodes` list.
-    pub fn of(&self, key: &str) -> &str {
-        let list = key.split('.').next().unwrap_or_default();
-        self.by_key.get(key).or_else(|| self.by_key.get(list)).map_or(DEFAULT, String::as_str)
+    pub fn get(&self, key: &str) -> &str {
+        let parent_key = key.split('.').next().unwrap_or_default();
+        self.by_key.get(key).or_else(|| self.by_key.get(parent_key)).map_or(DEFAULT_ORIGIN, String::as_str)
     }
 }

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
-use crate::protocol::kv::{KEY_LIMIT_BYTES, VALUE_LIMIT_BYTES};
+use crate::protocol::kv::{DEFAULT_MAX_KEY_BYTES, DEFAULT_MAX_VALUE_BYTES};
 
 /// The `[election]` section.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct ElectionNumbers {
+pub struct ElectionConfig {
     /// `bully` or `raft`.
     pub strategy: StrategyName,
     /// Interval between heartbeats to each peer, in milliseconds.
@@ -53,9 +53,9 @@ pub struct ElectionNumbers {
     pub disk_stall_ms: u64,
 }
 
-impl Default for ElectionNumbers {
+impl Default for ElectionConfig {
     fn default() -> Self {
-        ElectionNumbers {
+        ElectionConfig {
             strategy: StrategyName::Bully,
             heartbeat_ms: 20,
             suspicion_ms: 150,
@@ -91,7 +91,7 @@ pub enum StrategyName {
 /// The `[log]` section: snapshot triggers and log retention. See docs/configuration.md for the resulting disk usage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct LogNumbers {
+pub struct LogConfig {
     /// Number of entries that triggers a snapshot, provided the log is at least as large as the replicated state.
     pub snapshot_entries: u64,
     /// Log size that triggers a snapshot under the same condition, in MiB.
@@ -104,16 +104,16 @@ pub struct LogNumbers {
     pub keep_mib: u64,
 }
 
-impl Default for LogNumbers {
+impl Default for LogConfig {
     fn default() -> Self {
-        LogNumbers { snapshot_entries: 7_000, snapshot_mib: 64, snapshot_s: 3600.0, keep_entries: 1_000, keep_mib: 16 }
+        LogConfig { snapshot_entries: 7_000, snapshot_mib: 64, snapshot_s: 3600.0, keep_entries: 1_000, keep_mib: 16 }
     }
 }
 
 /// The `[jobs]` section: image job processing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct JobNumbers {
+pub struct JobsConfig {
     /// Number of image workers. 0 means one per core.
     pub workers: u32,
     /// Maximum queued jobs per worker. Further jobs are rejected with `Busy`.
@@ -130,9 +130,9 @@ pub struct JobNumbers {
     pub cover: Option<PathBuf>,
 }
 
-impl Default for JobNumbers {
+impl Default for JobsConfig {
     fn default() -> Self {
-        JobNumbers {
+        JobsConfig {
             workers: 0,
             waiting_per_worker: 32,
             simulated_delay_ms: 0,
@@ -147,7 +147,7 @@ impl Default for JobNumbers {
 /// The `[failures]` section: simulated failures.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct FailureNumbers {
+pub struct FailureConfig {
     /// Whether nodes fail at random.
     pub random: bool,
     /// Interval between random failure decisions, in seconds.
@@ -160,32 +160,32 @@ pub struct FailureNumbers {
     pub max_s: f64,
 }
 
-impl Default for FailureNumbers {
+impl Default for FailureConfig {
     fn default() -> Self {
-        FailureNumbers { random: false, every_s: 30.0, probability: 0.2, min_s: 10.0, max_s: 20.0 }
+        FailureConfig { random: false, every_s: 30.0, probability: 0.2, min_s: 10.0, max_s: 20.0 }
     }
 }
 
 /// The `[recovery]` section: rejoining the cluster after a failure or startup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct RecoveryNumbers {
+pub struct RecoveryConfig {
     /// Timeout for a `StateSync` response before trying the next peer, in milliseconds.
     pub answer_limit_ms: u64,
     /// Time without a coordinator after which an unsynchronized node starts accepting jobs, in milliseconds.
     pub jobs_only_after_ms: u64,
 }
 
-impl Default for RecoveryNumbers {
+impl Default for RecoveryConfig {
     fn default() -> Self {
-        RecoveryNumbers { answer_limit_ms: 1_000, jobs_only_after_ms: 2000 }
+        RecoveryConfig { answer_limit_ms: 1_000, jobs_only_after_ms: 2000 }
     }
 }
 
 /// The `[links]` section: share links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct LinkNumbers {
+pub struct ShareLinkConfig {
     /// Public base URL of the nodes' share link port, e.g. `https://photos.example.org`.
     pub address: Option<String>,
 }
@@ -193,7 +193,7 @@ pub struct LinkNumbers {
 /// The `[limits]` section: size and resource limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct LimitNumbers {
+pub struct LimitsConfig {
     /// Maximum size of an original image, in MiB.
     pub original_mib: u64,
     /// Maximum size of a sealed file, in MiB.
@@ -222,15 +222,15 @@ pub struct LimitNumbers {
     pub waiting_writes: u32,
 }
 
-impl LimitNumbers {
+impl LimitsConfig {
     /// Default write queue capacity per core. On two cores with ten times as many concurrent requests, rejections
     /// arrive within 50 ms (`benches/overload.rs`).
     pub const WAITING_WRITES_PER_CORE: u32 = 32;
 }
 
-impl Default for LimitNumbers {
+impl Default for LimitsConfig {
     fn default() -> Self {
-        LimitNumbers {
+        LimitsConfig {
             original_mib: 64,
             sealed_mib: 160,
             megapixels: 100,
@@ -238,8 +238,8 @@ impl Default for LimitNumbers {
             ledger_mib: 512,
             decode_memory_mib: 512,
             transfer_memory_mib: 512,
-            key_bytes: KEY_LIMIT_BYTES as u32,
-            value_kib: (VALUE_LIMIT_BYTES >> 10) as u32,
+            key_bytes: DEFAULT_MAX_KEY_BYTES as u32,
+            value_kib: (DEFAULT_MAX_VALUE_BYTES >> 10) as u32,
             kept_user_mib: 4096,
             kept_free_mib: 2048,
             waiting_writes: 0,

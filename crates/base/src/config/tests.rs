@@ -12,7 +12,7 @@ pub fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
 }
 
 #[test]
-fn an_empty_file_gives_the_default_cluster() {
+fn empty_file_yields_defaults() {
     let config = parse("").unwrap();
     assert_eq!(config, ClusterConfig::default());
     assert_eq!(config.node(NodeId(2)).unwrap().http.to_string(), "127.0.0.1:8002");
@@ -20,14 +20,14 @@ fn an_empty_file_gives_the_default_cluster() {
 }
 
 #[test]
-fn the_example_file_has_the_default_values() {
+fn example_file_matches_defaults() {
     let file: ClusterConfig = toml::from_str(include_str!("../../../../config/cluster.toml")).unwrap();
     assert_eq!(file, ClusterConfig::default());
 }
 
 #[test]
-fn numbers_out_of_range_are_refused_with_their_key() {
-    for (text, name) in [
+fn out_of_range_value_error_names_key() {
+    for (text, expected) in [
         ("[jobs]\nwaiting_per_worker = 4294967295\n", "jobs.waiting_per_worker"),
         ("[limits]\noriginal_mib = 17592186044416\n", "limits.original_mib"),
         ("[limits]\nside = 0\n", "limits.side"),
@@ -40,20 +40,20 @@ fn numbers_out_of_range_are_refused_with_their_key() {
         ("[[nodes]]\nid = 1\nhttp = \"127.0.0.1:65000\"\n", "65000"),
     ] {
         let error = parse(text).unwrap_err().to_string();
-        assert!(error.contains(name), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 /// Every `_ms` key has a lower and an upper bound, and the error names the key. Keys are taken from the default
 /// configuration, so new ones are covered automatically.
 #[test]
-fn times_out_of_range_are_refused_with_their_key() {
-    let all = toml::Value::try_from(ClusterConfig::default()).unwrap();
+fn out_of_range_duration_error_names_key() {
+    let defaults = toml::Value::try_from(ClusterConfig::default()).unwrap();
     let mut checked = 0;
-    for (section, keys) in all.as_table().unwrap() {
+    for (section, keys) in defaults.as_table().unwrap() {
         for key in keys.as_table().into_iter().flat_map(|keys| keys.keys()).filter(|key| key.ends_with("_ms")) {
-            let least = if key == "simulated_delay_ms" { "3600001" } else { "0" };
-            for value in [least, "3600001", "9223372036854775807"] {
+            let first_invalid = if key == "simulated_delay_ms" { "3600001" } else { "0" };
+            for value in [first_invalid, "3600001", "9223372036854775807"] {
                 let error = parse(&format!("[{section}]\n{key} = {value}\n")).unwrap_err().to_string();
                 assert!(error.contains(&format!("{section}.{key} is {value}; use")), "{error}");
             }
@@ -66,7 +66,7 @@ fn times_out_of_range_are_refused_with_their_key() {
 
 /// The configured nodes form the initial membership, so the member limit applies to them.
 #[test]
-fn more_nodes_than_the_member_limit_are_refused() {
+fn node_count_above_member_limit_is_rejected() {
     let nodes = |count: u16| {
         let node = |id| format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{}\"\n", 8000 + id);
         (1..=count).map(node).collect::<String>()
@@ -77,24 +77,24 @@ fn more_nodes_than_the_member_limit_are_refused() {
 }
 
 #[test]
-fn http_needs_tls_and_a_token_off_loopback() {
-    let here: Address = "127.0.0.1:8001".parse().unwrap();
-    let (anywhere, elsewhere) = ("0.0.0.0:8001".parse().unwrap(), "10.0.0.1:8001".parse().unwrap());
-    let (localhost, named) = ("localhost:8001".parse().unwrap(), "node-1.example:8001".parse().unwrap());
-    let rules = |tls| HttpRules { tls, ..HttpRules::default() };
+fn non_loopback_http_requires_tls_and_token() {
+    let loopback: Address = "127.0.0.1:8001".parse().unwrap();
+    let (wildcard, remote) = ("0.0.0.0:8001".parse().unwrap(), "10.0.0.1:8001".parse().unwrap());
+    let (localhost, hostname) = ("localhost:8001".parse().unwrap(), "node-1.example:8001".parse().unwrap());
+    let config_with_tls = |tls| HttpConfig { tls, ..HttpConfig::default() };
     for (tls, address, is_tls, needs_token) in [
-        (HttpTls::Auto, &here, false, false),
+        (HttpTls::Auto, &loopback, false, false),
         (HttpTls::Auto, &localhost, false, false),
-        (HttpTls::Auto, &elsewhere, true, true),
-        (HttpTls::Auto, &named, true, true),
-        (HttpTls::Auto, &anywhere, true, true),
-        (HttpTls::Always, &here, true, true),
+        (HttpTls::Auto, &remote, true, true),
+        (HttpTls::Auto, &hostname, true, true),
+        (HttpTls::Auto, &wildcard, true, true),
+        (HttpTls::Always, &loopback, true, true),
         // Behind a proxy, every request appears to come from loopback.
-        (HttpTls::Never, &here, false, true),
-        (HttpTls::Never, &elsewhere, false, true),
+        (HttpTls::Never, &loopback, false, true),
+        (HttpTls::Never, &remote, false, true),
     ] {
-        let rules = rules(tls);
-        assert_eq!((rules.is_tls(address), rules.needs_token(address)), (is_tls, needs_token), "{tls:?} {address}");
+        let http = config_with_tls(tls);
+        assert_eq!((http.is_tls(address), http.needs_token(address)), (is_tls, needs_token), "{tls:?} {address}");
     }
     let file = "[http]\ntls = \"always\"\n[[nodes]]\nid = 1\nhttp = \"127.0.0.1:8001\"\n";
     let config = parse(file).unwrap();
@@ -102,15 +102,15 @@ fn http_needs_tls_and_a_token_off_loopback() {
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_line() {
+fn unknown_key_error_includes_line() {
     let error = parse("\n[election]\nheartbeet_ms = 3\n").unwrap_err().to_string();
     assert!(error.contains("line 3") && error.contains("heartbeet_ms"), "{error}");
 }
 
 /// Many of these lines look correct on screen, so the error must explain the problem.
 #[test]
-fn syntax_mistakes_are_explained_with_their_line() {
-    for (line, words) in [
+fn syntax_errors_include_line_and_explanation() {
+    for (line, expected) in [
         ("data\u{a0}= \"data\"", "special space (U+00A0)"),
         ("data = “data”", "“ is a typographic quotation mark"),
         ("data = \"data”", "” is a typographic quotation mark"),
@@ -128,13 +128,13 @@ fn syntax_mistakes_are_explained_with_their_line() {
         ("election.heartbeat_ms = \"20ms\" # to each", "20ms is not a number of milliseconds"),
     ] {
         let error = parse(&format!("# three nodes\n{line}\n")).unwrap_err().to_string();
-        assert!(error.contains("line 2: ") && error.contains(words), "{line}: {error}");
+        assert!(error.contains("line 2: ") && error.contains(expected), "{line}: {error}");
     }
     parse("# a caf\u{a0}é\ndata = \"“data”\"\n").unwrap();
 }
 
 #[test]
-fn utf16_is_read_and_latin1_is_refused_with_its_line() {
+fn utf16_is_accepted_and_latin1_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("cluster.toml");
     let utf16: Vec<u8> = "\u{feff}data = \"é\"\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -146,33 +146,33 @@ fn utf16_is_read_and_latin1_is_refused_with_its_line() {
 }
 
 #[test]
-fn a_leading_tilde_is_the_home_directory() {
+fn leading_tilde_expands_to_home_directory() {
     let config = parse("data = \"~/no such cloud\"\nsecrets = \"~\"\n").unwrap();
     let home = std::env::home_dir().unwrap();
     assert_eq!((config.data, config.secrets), (home.join("no such cloud"), Some(home.join(""))));
 }
 
 #[test]
-fn the_error_for_a_missing_file_has_its_path() {
+fn missing_file_error_includes_path() {
     let error = ClusterConfig::load(Some(Path::new("no/such.toml"))).unwrap_err().to_string();
     assert!(error.contains("no/such.toml") && error.contains("--config"), "{error}");
 }
 
 #[test]
-fn contradicting_values_are_refused() {
+fn conflicting_values_are_rejected() {
     let error = parse("[election]\nsuspicion_ms = 30\n").unwrap_err().to_string();
     assert!(error.contains("30") && error.contains("20"), "{error}");
-    let twice = "[[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\n[[nodes]]\nid = 1\nhttp = \"127.0.0.1:2\"\n";
-    assert!(parse(twice).unwrap_err().to_string().contains("stands twice"));
+    let duplicate_ids = "[[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\n[[nodes]]\nid = 1\nhttp = \"127.0.0.1:2\"\n";
+    assert!(parse(duplicate_ids).unwrap_err().to_string().contains("stands twice"));
 }
 
 /// Covers two nodes sharing an address, one node using the same address for both listeners, and `0.0.0.0` overlapping
 /// another address on the same port.
 #[test]
-fn overlapping_addresses_are_refused() {
+fn overlapping_addresses_are_rejected() {
     let node =
         |id: u16, http: &str, peer: &str| format!("[[nodes]]\nid = {id}\nhttp = \"{http}\"\npeer = \"{peer}\"\n");
-    for (text, words) in [
+    for (text, expected) in [
         (node(1, "127.0.0.1:1", "127.0.0.1:2") + &node(2, "127.0.0.1:3", "127.0.0.1:2"), "127.0.0.1:2 of node 2"),
         (node(1, "127.0.0.1:1", "127.0.0.1:1"), "127.0.0.1:1 of node 1"),
         (node(1, "0.0.0.0:1", "127.0.0.1:1"), "http 0.0.0.0:1 and peer 127.0.0.1:1 of node 1 overlap"),
@@ -183,14 +183,14 @@ fn overlapping_addresses_are_refused() {
         ),
     ] {
         let error = parse(&text).unwrap_err().to_string();
-        assert!(error.contains(words), "{text}: {error}");
+        assert!(error.contains(expected), "{text}: {error}");
     }
     assert!(parse(&(node(1, "0.0.0.0:1", "0.0.0.0:2") + &node(2, "10.0.0.2:1", "10.0.0.2:2"))).is_ok());
 }
 
 #[test]
-fn invalid_election_settings_are_refused_with_the_reason() {
-    for (text, name) in [
+fn invalid_election_settings_are_rejected() {
+    for (text, expected) in [
         ("prefer = [2, 9]", "node 9; the nodes are 1, 2, 3"),
         ("prefer = [2, 1, 2]", "node 2 twice"),
         ("prefer = [2]\nstrategy = \"raft\"", "strategy"),
@@ -202,13 +202,13 @@ fn invalid_election_settings_are_refused_with_the_reason() {
         ("disk_stall_ms = 0", "disk_stall_ms"),
     ] {
         let error = parse(&format!("[election]\n{text}\n")).unwrap_err().to_string();
-        assert!(error.contains(name), "{text}: {error}");
+        assert!(error.contains(expected), "{text}: {error}");
     }
     assert_eq!(parse("[election]\nprefer = [3, 1]\n").unwrap().election.prefer, [NodeId(3), NodeId(1)]);
 }
 
 #[test]
-fn invalid_snapshot_settings_are_refused_with_their_key() {
+fn invalid_snapshot_settings_are_rejected() {
     for text in
         ["snapshot_entries = 0", "snapshot_mib = 0", "snapshot_s = nan", "snapshot_s = 0.5", "keep_mib = 99999999"]
     {
@@ -219,7 +219,7 @@ fn invalid_snapshot_settings_are_refused_with_their_key() {
 }
 
 #[test]
-fn the_error_for_an_unknown_node_lists_the_known_ones() {
+fn unknown_node_error_lists_configured_nodes() {
     let error = ClusterConfig::default().node(NodeId(9)).unwrap_err().to_string();
     assert!(error.contains("1, 2, 3"), "{error}");
 }

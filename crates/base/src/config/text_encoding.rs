@@ -6,7 +6,7 @@ use thiserror::Error;
 /// The file is neither UTF-8 nor UTF-16 with a byte-order mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("line {line} is not UTF-8: save the file in that encoding")]
-pub struct NotText {
+pub struct EncodingError {
     line: usize,
 }
 
@@ -14,12 +14,12 @@ pub struct NotText {
 /// newlines.
 ///
 /// # Errors
-/// Returns [`NotText`] for any other encoding.
-pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
+/// Returns [`EncodingError`] for any other encoding.
+pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
     let (text, _, has_errors) = UTF_8.decode(bytes);
     if has_errors {
-        let good = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
-        return Err(NotText { line: good.matches('\n').count() + 1 });
+        let valid_prefix = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        return Err(EncodingError { line: valid_prefix.matches('\n').count() + 1 });
     }
     // Classic Mac OS uses a bare carriage return as the line ending.
     let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
@@ -31,9 +31,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn byte_order_marks_and_line_ends_do_not_change_the_text() {
+    fn bom_and_line_endings_are_normalized() {
         let text = "Crème\nbrûlée";
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{text}\r\n").encode_utf16().flat_map(bytes).collect();
+        let utf16 =
+            |to_bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{text}\r\n").encode_utf16().flat_map(to_bytes).collect();
         let files: [Vec<u8>; 6] = [
             text.into(),
             format!("{text}\r\n").into(),
@@ -48,8 +49,8 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_refused_with_the_line() {
-        assert_eq!(decode(b"one\ntwo\nCaf\xe9\nfour"), Err(NotText { line: 3 }));
-        assert_eq!(decode(b"\xff\xfea\0b"), Err(NotText { line: 1 }), "the last character is cut off");
+    fn invalid_encoding_error_includes_line() {
+        assert_eq!(decode(b"one\ntwo\nCaf\xe9\nfour"), Err(EncodingError { line: 3 }));
+        assert_eq!(decode(b"\xff\xfea\0b"), Err(EncodingError { line: 1 }), "the last character is cut off");
     }
 }

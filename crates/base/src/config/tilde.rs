@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Command, Parser};
 
-use super::version::with_build;
+use super::version::with_build_id;
 
 /// Replaces a leading `~` with the home directory.
-pub fn from_home(path: PathBuf) -> PathBuf {
+pub fn expand_tilde(path: PathBuf) -> PathBuf {
     // Earlier releases treated `~` as a literal directory name. Keep using such a directory if it exists.
-    let below_home = path.strip_prefix("~").ok().filter(|_| !path.exists());
-    match (below_home, std::env::home_dir()) {
+    let relative = path.strip_prefix("~").ok().filter(|_| !path.exists());
+    match (relative, std::env::home_dir()) {
         (Some(rest), Some(home)) => home.join(rest),
         _ => path,
     }
@@ -22,29 +22,29 @@ pub fn from_home(path: PathBuf) -> PathBuf {
 
 /// Parses the command-line arguments, expanding `~` in every path.
 pub fn parse_arguments<A: Parser>() -> A {
-    parse_as(A::command()).0
+    parse_with_command(A::command()).0
 }
 
 /// Like [`parse_arguments`], for a customized version of `A`'s command. Also returns the matches, which record the
 /// source of each argument.
-pub fn parse_as<A: Parser>(command: Command) -> (A, ArgMatches) {
-    let matches = with_build(with_home(command)).get_matches();
+pub fn parse_with_command<A: Parser>(command: Command) -> (A, ArgMatches) {
+    let matches = with_build_id(with_tilde_expansion(command)).get_matches();
     let arguments = A::from_arg_matches(&matches);
     (arguments.unwrap_or_else(|error| error.format(&mut A::command()).exit()), matches)
 }
 
-/// Applies [`from_home`] to every path argument, and treats empty environment variables as unset.
-pub fn with_home(command: Command) -> Command {
+/// Applies [`expand_tilde`] to every path argument, and treats empty environment variables as unset.
+pub fn with_tilde_expansion(command: Command) -> Command {
     let is_path = |argument: &Arg| argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
     let is_empty = |variable: &OsStr| std::env::var_os(variable).is_some_and(|value| value.is_empty());
-    let replaced = |argument: Arg| {
+    let configure = |argument: Arg| {
         let argument = if argument.get_env().is_some_and(is_empty) { argument.env(None::<&str>) } else { argument };
         match is_path(&argument) {
-            true => argument.value_parser(PathBufValueParser::new().map(from_home)),
+            true => argument.value_parser(PathBufValueParser::new().map(expand_tilde)),
             false => argument,
         }
     };
-    command.mut_args(replaced).mut_subcommands(with_home)
+    command.mut_args(configure).mut_subcommands(with_tilde_expansion)
 }
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tilde_is_expanded_in_every_argument_that_is_a_path() {
+    fn tilde_is_expanded_in_path_arguments() {
         #[derive(Parser)]
         struct Arguments {
             #[command(subcommand)]
@@ -69,19 +69,19 @@ mod tests {
                 name: String,
             },
         }
-        let line = ["program", "reset", "--data=~/no/such", "--name=~"];
-        let matches = with_home(Arguments::command()).get_matches_from(line);
+        let argv = ["program", "reset", "--data=~/no/such", "--name=~"];
+        let matches = with_tilde_expansion(Arguments::command()).get_matches_from(argv);
         let Reset::Reset { data, name } = Arguments::from_arg_matches(&matches).unwrap().command;
         assert_eq!((data, name.as_str()), (Some(std::env::home_dir().unwrap().join("no/such")), "~"));
     }
 
     #[test]
-    fn a_tilde_is_expanded_only_as_the_first_directory() {
+    fn tilde_is_expanded_only_as_first_component() {
         let home = std::env::home_dir().unwrap();
-        assert_eq!(from_home("~/no/such".into()), home.join("no/such"));
-        assert_eq!(from_home("~".into()), home.join(""));
+        assert_eq!(expand_tilde("~/no/such".into()), home.join("no/such"));
+        assert_eq!(expand_tilde("~".into()), home.join(""));
         for path in ["~bob/data", "data/~", "/~", "data"] {
-            assert_eq!(from_home(path.into()), PathBuf::from(path));
+            assert_eq!(expand_tilde(path.into()), PathBuf::from(path));
         }
     }
 }

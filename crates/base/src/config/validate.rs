@@ -5,30 +5,30 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
-use super::sections::{ElectionNumbers, FailureNumbers, StrategyName};
+use super::sections::{ElectionConfig, FailureConfig, StrategyName};
 use crate::id::NodeId;
-use crate::protocol::kv::{MOST_KEY_BYTES, MOST_VALUE_BYTES};
-use crate::protocol::membership::{MEMBERS_LIMIT, Place};
+use crate::protocol::kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::protocol::membership::{MAX_MEMBERS, MemberAddresses};
 use crate::protocol::state_sync::FailCommand;
 
 /// Upper bound for settings in mebibytes (1 TiB).
-const MOST_MIB: u64 = 1 << 20;
+const MAX_MIB: u64 = 1 << 20;
 
 /// Upper bound for `limits.ledger_mib`. A snapshot is limited to 1 GiB and must hold both the ledger and its
 /// deduplication table.
-const MOST_LEDGER_MIB: u64 = 768;
+const MAX_LEDGER_MIB: u64 = 768;
 
 /// Upper bound for settings in jobs per worker.
-const MOST_LOAD: f64 = 1e6;
+const MAX_LOAD: f64 = 1e6;
 
 /// Upper bound for settings in milliseconds (one hour).
-pub(super) const MOST_MS: u64 = 3_600_000;
+pub(super) const MAX_MS: u64 = 3_600_000;
 
 /// Upper bound for `http.upload_s` (one hour).
-const MOST_UPLOAD_SECONDS: f64 = 3600.0;
+const MAX_UPLOAD_SECONDS: f64 = 3600.0;
 
 /// Upper bound for all other settings in seconds (one year).
-const MOST_SECONDS: f64 = 31_536_000.0;
+const MAX_SECONDS: f64 = 31_536_000.0;
 
 impl ClusterConfig {
     /// Validates each setting and the constraints between settings.
@@ -40,10 +40,10 @@ impl ClusterConfig {
         check_milliseconds(self)?;
         check_timeouts(&self.election)?;
         check_preferred(&self.election, &self.nodes)?;
-        check_hand_over(&self.election)?;
+        check_leadership_transfer(&self.election)?;
         check_failures(&self.failures)?;
         if !self.jobs.simulated_load.is_finite() || self.jobs.simulated_load < 0.0 {
-            return wrong("jobs.simulated_load must be a number of 0 or more");
+            return invalid("jobs.simulated_load must be a number of 0 or more");
         }
         check_link_address(self.links.address.as_deref())?;
         check_seconds(self)?;
@@ -53,13 +53,13 @@ impl ClusterConfig {
 
 /// Checks that the base URL for share links is an HTTP or HTTPS URL.
 fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
-    let is_one = |address: &str| {
+    let is_base_url = |address: &str| {
         let host = address.strip_prefix("https://").or(address.strip_prefix("http://"));
         host.is_some_and(|host| !host.is_empty() && !host.contains(['#', '?', ' ']))
     };
     match address {
-        Some(address) if !is_one(address) => {
-            wrong(format!("links.address is \"{address}\"; use one as in https://photos.example.org"))
+        Some(address) if !is_base_url(address) => {
+            invalid(format!("links.address is \"{address}\"; use one as in https://photos.example.org"))
         }
         _ => Ok(()),
     }
@@ -68,11 +68,11 @@ fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
 /// Checks the node count and that all node IDs and addresses are unique.
 fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     if nodes.is_empty() {
-        return wrong("it lists no node; add [[nodes]] with id and http");
+        return invalid("it lists no node; add [[nodes]] with id and http");
     }
-    if nodes.len() > MEMBERS_LIMIT {
-        return wrong(format!(
-            "it lists {} nodes, a cluster has at most {MEMBERS_LIMIT} members: remove some",
+    if nodes.len() > MAX_MEMBERS {
+        return invalid(format!(
+            "it lists {} nodes, a cluster has at most {MAX_MEMBERS} members: remove some",
             nodes.len()
         ));
     }
@@ -80,19 +80,19 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     let mut addresses = BTreeMap::new();
     for node in nodes {
         let ConfiguredNode { id, http, .. } = node;
-        if node.peer.is_none() && Place::beside(http).is_none() {
+        if node.peer.is_none() && MemberAddresses::from_http(http).is_none() {
             let port = http.port();
-            return wrong(format!(
+            return invalid(format!(
                 "node {id} has HTTP port {port}, so its node port would be over 65535; name one with peer"
             ));
         }
         if id.0 == 0 || !ids.insert(*id) {
-            return wrong(format!("node id {id} is 0 or stands twice; ids are different numbers from 1"));
+            return invalid(format!("node id {id} is 0 or stands twice; ids are different numbers from 1"));
         }
         let peer = node.peer_address();
         for address in [http, &peer] {
             if let Some(other) = addresses.insert(address.clone(), *id) {
-                return wrong(format!(
+                return invalid(format!(
                     "address {address} of node {id} is taken by node {other}: each node has two ports, that for people and programs, and that for \
                      other nodes, which is 1000 higher unless it is named"
                 ));
@@ -101,7 +101,7 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
         // `0.0.0.0` covers every local address, so it conflicts with the node's other address on the same port.
         // Different nodes may share it, because they may run on different machines.
         if http.port() == peer.port() && (http.is_unspecified() || peer.is_unspecified()) {
-            return wrong(format!("http {http} and peer {peer} of node {id} overlap: give them different ports"));
+            return invalid(format!("http {http} and peer {peer} of node {id} overlap: give them different ports"));
         }
     }
     Ok(())
@@ -110,39 +110,41 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
 /// Checks the millisecond settings. The lower bounds ensure progress; the upper bounds prevent arithmetic overflow.
 fn check_milliseconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     let ClusterConfig { election, jobs, recovery, .. } = config;
-    in_range("election.heartbeat_ms", election.heartbeat_ms, 1..=MOST_MS)?;
-    in_range("election.suspicion_ms", election.suspicion_ms, 1..=MOST_MS)?;
-    in_range("election.tick_ms", election.tick_ms, 1..=MOST_MS)?;
-    in_range("election.raft_heartbeat_ms", election.raft_heartbeat_ms, 1..=MOST_MS)?;
-    in_range("election.raft_election_min_ms", election.raft_election_min_ms, 1..=MOST_MS)?;
-    in_range("election.raft_election_max_ms", election.raft_election_max_ms, 1..=MOST_MS)?;
-    in_range("election.round_timeout_ms", election.round_timeout_ms, 1..=MOST_MS)?;
-    in_range("election.nominee_timeout_ms", election.nominee_timeout_ms, 1..=MOST_MS)?;
-    in_range("election.back_off_ms", election.back_off_ms, 1..=MOST_MS)?;
-    in_range("election.dead_man_ms", election.dead_man_ms, 1..=MOST_MS)?;
+    check_range("election.heartbeat_ms", election.heartbeat_ms, 1..=MAX_MS)?;
+    check_range("election.suspicion_ms", election.suspicion_ms, 1..=MAX_MS)?;
+    check_range("election.tick_ms", election.tick_ms, 1..=MAX_MS)?;
+    check_range("election.raft_heartbeat_ms", election.raft_heartbeat_ms, 1..=MAX_MS)?;
+    check_range("election.raft_election_min_ms", election.raft_election_min_ms, 1..=MAX_MS)?;
+    check_range("election.raft_election_max_ms", election.raft_election_max_ms, 1..=MAX_MS)?;
+    check_range("election.round_timeout_ms", election.round_timeout_ms, 1..=MAX_MS)?;
+    check_range("election.nominee_timeout_ms", election.nominee_timeout_ms, 1..=MAX_MS)?;
+    check_range("election.back_off_ms", election.back_off_ms, 1..=MAX_MS)?;
+    check_range("election.dead_man_ms", election.dead_man_ms, 1..=MAX_MS)?;
     // An fsync can take 50 ms on a healthy disk.
-    in_range("election.disk_stall_ms", election.disk_stall_ms, 50..=MOST_MS)?;
-    in_range("jobs.simulated_delay_ms", jobs.simulated_delay_ms, 0..=MOST_MS)?;
-    in_range("recovery.answer_limit_ms", recovery.answer_limit_ms, 1..=MOST_MS)?;
-    in_range("recovery.jobs_only_after_ms", recovery.jobs_only_after_ms, 1..=MOST_MS)
+    check_range("election.disk_stall_ms", election.disk_stall_ms, 50..=MAX_MS)?;
+    check_range("jobs.simulated_delay_ms", jobs.simulated_delay_ms, 0..=MAX_MS)?;
+    check_range("recovery.answer_limit_ms", recovery.answer_limit_ms, 1..=MAX_MS)?;
+    check_range("recovery.jobs_only_after_ms", recovery.jobs_only_after_ms, 1..=MAX_MS)
 }
 
 /// Checks that a single late heartbeat cannot trigger a timeout in either the election or Raft.
-fn check_timeouts(election: &ElectionNumbers) -> Result<(), ConfigError> {
-    let ElectionNumbers { heartbeat_ms, suspicion_ms, raft_heartbeat_ms, .. } = *election;
+fn check_timeouts(election: &ElectionConfig) -> Result<(), ConfigError> {
+    let ElectionConfig { heartbeat_ms, suspicion_ms, raft_heartbeat_ms, .. } = *election;
     if suspicion_ms < 3 * heartbeat_ms {
-        return wrong(format!("suspicion_ms {suspicion_ms} must be at least three times heartbeat_ms {heartbeat_ms}"));
+        return invalid(format!(
+            "suspicion_ms {suspicion_ms} must be at least three times heartbeat_ms {heartbeat_ms}"
+        ));
     }
-    let (shortest, longest) = (election.raft_election_min_ms, election.raft_election_max_ms);
-    if raft_heartbeat_ms >= shortest {
-        return wrong(format!(
-            "election.raft_heartbeat_ms {raft_heartbeat_ms} must be less than election.raft_election_min_ms {shortest}: a leader would be \
+    let (min_timeout, max_timeout) = (election.raft_election_min_ms, election.raft_election_max_ms);
+    if raft_heartbeat_ms >= min_timeout {
+        return invalid(format!(
+            "election.raft_heartbeat_ms {raft_heartbeat_ms} must be less than election.raft_election_min_ms {min_timeout}: a leader would be \
              replaced before it is heard; a quarter is a good choice"
         ));
     }
-    if shortest >= longest {
-        return wrong(format!(
-            "election.raft_election_min_ms {shortest} must be less than election.raft_election_max_ms {longest}: nodes that wait equally \
+    if min_timeout >= max_timeout {
+        return invalid(format!(
+            "election.raft_election_min_ms {min_timeout} must be less than election.raft_election_max_ms {max_timeout}: nodes that wait equally \
              long vote for themselves again and again"
         ));
     }
@@ -150,87 +152,89 @@ fn check_timeouts(election: &ElectionNumbers) -> Result<(), ConfigError> {
 }
 
 /// Checks that `election.prefer` lists only configured nodes, without duplicates, and that the strategy supports it.
-fn check_preferred(election: &ElectionNumbers, nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
+fn check_preferred(election: &ElectionConfig, nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     let mut seen = BTreeSet::new();
     for node in &election.prefer {
         if !known.contains(node) {
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-            return wrong(format!("election.prefer names node {node}; the nodes are {}", known.join(", ")));
+            return invalid(format!("election.prefer names node {node}; the nodes are {}", known.join(", ")));
         }
         if !seen.insert(node) {
-            return wrong(format!("election.prefer names node {node} twice; give each node one place"));
+            return invalid(format!("election.prefer names node {node} twice; give each node one place"));
         }
     }
     if !election.prefer.is_empty() && election.strategy == StrategyName::Raft {
-        return wrong("election.prefer needs strategy \"bully\": with \"raft\" chance decides who leads");
+        return invalid("election.prefer needs strategy \"bully\": with \"raft\" chance decides who leads");
     }
     Ok(())
 }
 
 /// Checks the leadership transfer settings.
-fn check_hand_over(election: &ElectionNumbers) -> Result<(), ConfigError> {
-    in_range("election.hand_over_margin", election.hand_over_margin, 0.0..=MOST_LOAD)?;
-    in_range("election.hand_over_cost", election.hand_over_cost, 0.0..=MOST_LOAD)?;
-    in_range("election.hand_over_hold_s", election.hand_over_hold_s, 0.0..=MOST_SECONDS)?;
-    in_range("election.hand_over_cooldown_s", election.hand_over_cooldown_s, 0.0..=MOST_SECONDS)?;
+fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigError> {
+    check_range("election.hand_over_margin", election.hand_over_margin, 0.0..=MAX_LOAD)?;
+    check_range("election.hand_over_cost", election.hand_over_cost, 0.0..=MAX_LOAD)?;
+    check_range("election.hand_over_hold_s", election.hand_over_hold_s, 0.0..=MAX_SECONDS)?;
+    check_range("election.hand_over_cooldown_s", election.hand_over_cooldown_s, 0.0..=MAX_SECONDS)?;
     if election.hand_over_margin == 0.0 {
-        return wrong("election.hand_over_margin is 0: the lead would follow every change of load; use 0.01 or more");
+        return invalid("election.hand_over_margin is 0: the lead would follow every change of load; use 0.01 or more");
     }
     Ok(())
 }
 
-fn check_failures(failures: &FailureNumbers) -> Result<(), ConfigError> {
+fn check_failures(failures: &FailureConfig) -> Result<(), ConfigError> {
     let is_probability = (0.0..=1.0).contains(&failures.probability);
     // Comparisons with NaN are false, so NaN is rejected too.
-    let is_span = failures.every_s > 0.0 && failures.min_s > 0.0 && failures.max_s >= failures.min_s;
-    let longest = FailCommand::LONGEST.as_secs_f64();
-    if !is_probability || !is_span || failures.max_s > longest {
-        return wrong(format!("[failures] needs 0 ≤ probability ≤ 1, every_s > 0 and 0 < min_s ≤ max_s ≤ {longest}"));
+    let has_valid_durations = failures.every_s > 0.0 && failures.min_s > 0.0 && failures.max_s >= failures.min_s;
+    let max_duration = FailCommand::MAX_DURATION.as_secs_f64();
+    if !is_probability || !has_valid_durations || failures.max_s > max_duration {
+        return invalid(format!(
+            "[failures] needs 0 ≤ probability ≤ 1, every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"
+        ));
     }
     Ok(())
 }
 
 fn check_seconds(config: &ClusterConfig) -> Result<(), ConfigError> {
-    in_range("jobs.finish_s", config.jobs.finish_s, 0.0..=MOST_SECONDS)?;
-    in_range("log.snapshot_s", config.log.snapshot_s, 1.0..=MOST_SECONDS)?;
-    in_range("http.upload_s", config.http.upload_s, 0.1..=MOST_UPLOAD_SECONDS)?;
-    in_range("http.connection_s", config.http.connection_s, 1.0..=MOST_SECONDS)
+    check_range("jobs.finish_s", config.jobs.finish_s, 0.0..=MAX_SECONDS)?;
+    check_range("log.snapshot_s", config.log.snapshot_s, 1.0..=MAX_SECONDS)?;
+    check_range("http.upload_s", config.http.upload_s, 0.1..=MAX_UPLOAD_SECONDS)?;
+    check_range("http.connection_s", config.http.connection_s, 1.0..=MAX_SECONDS)
 }
 
 /// Checks sizes and counts. The lower bounds keep the nodes operable; the upper bounds prevent arithmetic overflow.
 fn check_sizes(config: &ClusterConfig) -> Result<(), ConfigError> {
     let ClusterConfig { log, jobs, limits, http, .. } = config;
-    in_range("log.snapshot_entries", log.snapshot_entries, 1..=1_000_000)?;
-    in_range("log.snapshot_mib", log.snapshot_mib, 1..=MOST_MIB)?;
-    in_range("log.keep_entries", log.keep_entries, 0..=1_000_000)?;
-    in_range("log.keep_mib", log.keep_mib, 0..=MOST_MIB)?;
-    in_range("jobs.workers", jobs.workers, 0..=1024)?;
-    in_range("jobs.waiting_per_worker", jobs.waiting_per_worker, 0..=100_000)?;
-    in_range("jobs.repeats_mib", jobs.repeats_mib, 0..=MOST_MIB)?;
-    in_range("limits.original_mib", limits.original_mib, 1..=MOST_MIB)?;
-    in_range("limits.sealed_mib", limits.sealed_mib, 1..=MOST_MIB)?;
-    in_range("limits.ledger_mib", limits.ledger_mib, 1..=MOST_LEDGER_MIB)?;
-    in_range("limits.decode_memory_mib", limits.decode_memory_mib, 1..=MOST_MIB)?;
-    in_range("limits.transfer_memory_mib", limits.transfer_memory_mib, 1..=MOST_MIB)?;
-    in_range("limits.kept_user_mib", limits.kept_user_mib, 0..=MOST_MIB)?;
-    in_range("limits.kept_free_mib", limits.kept_free_mib, 0..=MOST_MIB)?;
-    in_range("limits.megapixels", limits.megapixels, 1..=1_000_000)?;
-    in_range("limits.side", limits.side, 1..=1_000_000)?;
-    in_range("limits.key_bytes", limits.key_bytes, 1..=MOST_KEY_BYTES as u32)?;
-    in_range("limits.value_kib", limits.value_kib, 1..=(MOST_VALUE_BYTES >> 10) as u32)?;
-    in_range("limits.waiting_writes", limits.waiting_writes, 0..=65_536)?;
-    in_range("http.connections", http.connections, 16..=100_000)
+    check_range("log.snapshot_entries", log.snapshot_entries, 1..=1_000_000)?;
+    check_range("log.snapshot_mib", log.snapshot_mib, 1..=MAX_MIB)?;
+    check_range("log.keep_entries", log.keep_entries, 0..=1_000_000)?;
+    check_range("log.keep_mib", log.keep_mib, 0..=MAX_MIB)?;
+    check_range("jobs.workers", jobs.workers, 0..=1024)?;
+    check_range("jobs.waiting_per_worker", jobs.waiting_per_worker, 0..=100_000)?;
+    check_range("jobs.repeats_mib", jobs.repeats_mib, 0..=MAX_MIB)?;
+    check_range("limits.original_mib", limits.original_mib, 1..=MAX_MIB)?;
+    check_range("limits.sealed_mib", limits.sealed_mib, 1..=MAX_MIB)?;
+    check_range("limits.ledger_mib", limits.ledger_mib, 1..=MAX_LEDGER_MIB)?;
+    check_range("limits.decode_memory_mib", limits.decode_memory_mib, 1..=MAX_MIB)?;
+    check_range("limits.transfer_memory_mib", limits.transfer_memory_mib, 1..=MAX_MIB)?;
+    check_range("limits.kept_user_mib", limits.kept_user_mib, 0..=MAX_MIB)?;
+    check_range("limits.kept_free_mib", limits.kept_free_mib, 0..=MAX_MIB)?;
+    check_range("limits.megapixels", limits.megapixels, 1..=1_000_000)?;
+    check_range("limits.side", limits.side, 1..=1_000_000)?;
+    check_range("limits.key_bytes", limits.key_bytes, 1..=MAX_KEY_BYTES as u32)?;
+    check_range("limits.value_kib", limits.value_kib, 1..=(MAX_VALUE_BYTES >> 10) as u32)?;
+    check_range("limits.waiting_writes", limits.waiting_writes, 0..=65_536)?;
+    check_range("http.connections", http.connections, 16..=100_000)
 }
 
 /// Rejects a value that is out of range or NaN, naming `key` in the error.
-fn in_range<N: Display + PartialOrd>(key: &str, value: N, range: RangeInclusive<N>) -> Result<(), ConfigError> {
+fn check_range<N: Display + PartialOrd>(key: &str, value: N, range: RangeInclusive<N>) -> Result<(), ConfigError> {
     if range.contains(&value) {
         return Ok(());
     }
-    wrong(format!("{key} is {value}; use a number from {} to {}", range.start(), range.end()))
+    invalid(format!("{key} is {value}; use a number from {} to {}", range.start(), range.end()))
 }
 
-fn wrong(text: impl Into<String>) -> Result<(), ConfigError> {
-    Err(ConfigError::Contradiction(text.into()))
+fn invalid(message: impl Into<String>) -> Result<(), ConfigError> {
+    Err(ConfigError::Contradiction(message.into()))
 }

@@ -12,57 +12,57 @@ use crate::protocol::blobs::FileHash;
 
 /// The encryption key of one blob.
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]
-pub struct SecondKey(pub [u8; 32]);
+pub struct BlobKey(pub [u8; 32]);
 
-impl SecondKey {
+impl BlobKey {
     /// Encryption overhead, in bytes.
-    pub const MORE_BYTES: u64 = 16;
+    pub const TAG_BYTES: u64 = 16;
 
     /// Derives the key from the owner's secret and the file's hash. Sharing the same file again thus yields the same
     /// blob, which counts toward the quota only once.
-    pub fn of(owner: &UserSecret, file: &FileHash) -> SecondKey {
+    pub fn derive(owner: &UserSecret, file: &FileHash) -> BlobKey {
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 second lock v1");
         hasher.update(&owner.to_bytes()).update(&file.0);
-        SecondKey(*hasher.finalize().as_bytes())
+        BlobKey(*hasher.finalize().as_bytes())
     }
 
     /// Encrypts a file in place and appends the authentication tag.
-    pub fn lock(&self, mut file: Vec<u8>) -> Vec<u8> {
+    pub fn seal(&self, mut data: Vec<u8>) -> Vec<u8> {
         self.cipher()
-            .seal_in_place_append_tag(nonce(), Aad::empty(), &mut file)
+            .seal_in_place_append_tag(zero_nonce(), Aad::empty(), &mut data)
             .expect("a file fits into memory, and so under the cipher's limit");
-        file
+        data
     }
 
     /// Decrypts a blob. Returns `None` if the key is wrong or the blob was modified.
-    pub fn open(&self, mut locked: Vec<u8>) -> Option<Vec<u8>> {
-        let length = self.cipher().open_in_place(nonce(), Aad::empty(), &mut locked).ok()?.len();
-        locked.truncate(length);
-        Some(locked)
+    pub fn open(&self, mut ciphertext: Vec<u8>) -> Option<Vec<u8>> {
+        let length = self.cipher().open_in_place(zero_nonce(), Aad::empty(), &mut ciphertext).ok()?.len();
+        ciphertext.truncate(length);
+        Some(ciphertext)
     }
 
     /// Derives the key for mutable metadata that accompanies the immutable blob.
-    pub fn beside(&self) -> SecondKey {
-        SecondKey(blake3::derive_key("image-cloud 2026 beside the file v1", &self.0))
+    pub fn metadata_key(&self) -> BlobKey {
+        BlobKey(blake3::derive_key("image-cloud 2026 beside the file v1", &self.0))
     }
 
     /// Encrypts one of multiple messages under this key, and prepends the nonce. The nonce is derived from the content,
     /// so distinct messages get distinct nonces.
-    pub fn lock_one_of_several(&self, content: &[u8]) -> Vec<u8> {
-        let of_nonce = blake3::derive_key("image-cloud 2026 nonce v1", &self.0);
-        let hash = blake3::keyed_hash(&of_nonce, content);
+    pub fn seal_with_nonce(&self, content: &[u8]) -> Vec<u8> {
+        let nonce_key = blake3::derive_key("image-cloud 2026 nonce v1", &self.0);
+        let hash = blake3::keyed_hash(&nonce_key, content);
         let nonce = &hash.as_bytes()[..NONCE_LEN];
-        let mut locked = content.to_vec();
-        let given = Nonce::try_assume_unique_for_key(nonce).expect("it has the length of a nonce");
+        let mut ciphertext = content.to_vec();
+        let aead_nonce = Nonce::try_assume_unique_for_key(nonce).expect("it has the length of a nonce");
         self.cipher()
-            .seal_in_place_append_tag(given, Aad::empty(), &mut locked)
+            .seal_in_place_append_tag(aead_nonce, Aad::empty(), &mut ciphertext)
             .expect("what fits into memory is under the cipher's limit");
-        [nonce, &locked].concat()
+        [nonce, &ciphertext].concat()
     }
 
-    /// Decrypts the output of [`lock_one_of_several`](Self::lock_one_of_several).
-    pub fn open_one_of_several(&self, locked: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, content) = locked.split_at_checked(NONCE_LEN)?;
+    /// Decrypts the output of [`seal_with_nonce`](Self::seal_with_nonce).
+    pub fn open_with_nonce(&self, ciphertext: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, content) = ciphertext.split_at_checked(NONCE_LEN)?;
         let mut content = content.to_vec();
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let length = self.cipher().open_in_place(nonce, Aad::empty(), &mut content).ok()?.len();
@@ -76,7 +76,7 @@ impl SecondKey {
 }
 
 /// A fixed nonce is safe for files, because each key encrypts only one file.
-fn nonce() -> Nonce {
+fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
@@ -85,26 +85,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_key_of_this_owner_and_file_opens_it() {
+    fn key_is_bound_to_owner_and_file() {
         let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
-        let (file, other) = (FileHash([3; 32]), FileHash([4; 32]));
-        let locked = SecondKey::of(&alice, &file).lock(b"picture".to_vec());
-        assert_eq!(locked, SecondKey::of(&alice, &file).lock(b"picture".to_vec()), "the same file again");
-        assert_eq!(SecondKey::of(&alice, &file).open(locked.clone()).as_deref(), Some(&b"picture"[..]));
-        assert_eq!(SecondKey::of(&alice, &other).open(locked.clone()), None);
-        assert_eq!(SecondKey::of(&bob, &file).open(locked.clone()), None);
-        let mut altered = locked;
-        altered[2] ^= 1;
-        assert_eq!(SecondKey::of(&alice, &file).open(altered), None);
+        let (file, other_file) = (FileHash([3; 32]), FileHash([4; 32]));
+        let ciphertext = BlobKey::derive(&alice, &file).seal(b"picture".to_vec());
+        assert_eq!(ciphertext, BlobKey::derive(&alice, &file).seal(b"picture".to_vec()), "the same file again");
+        assert_eq!(BlobKey::derive(&alice, &file).open(ciphertext.clone()).as_deref(), Some(&b"picture"[..]));
+        assert_eq!(BlobKey::derive(&alice, &other_file).open(ciphertext.clone()), None);
+        assert_eq!(BlobKey::derive(&bob, &file).open(ciphertext.clone()), None);
+        let mut tampered = ciphertext;
+        tampered[2] ^= 1;
+        assert_eq!(BlobKey::derive(&alice, &file).open(tampered), None);
     }
 
     #[test]
-    fn several_contents_have_a_nonce_each() {
-        let key = SecondKey([5; 32]);
-        let [one, other] = [&b"one"[..], b"two"].map(|content| key.lock_one_of_several(content));
-        assert_ne!(one[..NONCE_LEN], other[..NONCE_LEN]);
-        assert_eq!(key.open_one_of_several(&one).as_deref(), Some(&b"one"[..]));
-        assert_eq!(key.beside().open_one_of_several(&one), None);
-        assert_eq!(key.open_one_of_several(&one[..8]), None);
+    fn distinct_messages_get_distinct_nonces() {
+        let key = BlobKey([5; 32]);
+        let [first, second] = [&b"one"[..], b"two"].map(|content| key.seal_with_nonce(content));
+        assert_ne!(first[..NONCE_LEN], second[..NONCE_LEN]);
+        assert_eq!(key.open_with_nonce(&first).as_deref(), Some(&b"one"[..]));
+        assert_eq!(key.metadata_key().open_with_nonce(&first), None);
+        assert_eq!(key.open_with_nonce(&first[..8]), None);
     }
 }

@@ -20,7 +20,7 @@ const ENCAPSULATED_BYTES: usize = 32;
 
 /// The context that a ciphertext is bound to. Opening requires the same variant and the same IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SealedFor {
+pub enum SealContext {
     /// An image's data key, sealed to the user who spent a view.
     Release {
         cluster: ClusterId,
@@ -61,33 +61,33 @@ pub enum SealedFor {
     LinkNote { cluster: ClusterId, user: UserId },
 }
 
-impl SealedFor {
+impl SealContext {
     fn info(&self) -> &'static [u8] {
         match self {
-            SealedFor::Release { .. } => b"image-cloud release v1",
-            SealedFor::LocalSeal { .. } => b"image-cloud local seal v1",
-            SealedFor::Lease { .. } => b"image-cloud lease v1",
-            SealedFor::Letter { .. } => b"image-cloud letter v1",
-            SealedFor::SecondKey { .. } => b"image-cloud second key v1",
-            SealedFor::LinkNote { .. } => b"image-cloud link note v1",
+            SealContext::Release { .. } => b"image-cloud release v1",
+            SealContext::LocalSeal { .. } => b"image-cloud local seal v1",
+            SealContext::Lease { .. } => b"image-cloud lease v1",
+            SealContext::Letter { .. } => b"image-cloud letter v1",
+            SealContext::SecondKey { .. } => b"image-cloud second key v1",
+            SealContext::LinkNote { .. } => b"image-cloud link note v1",
         }
     }
 
-    fn associated(&self) -> Vec<u8> {
+    fn associated_data(&self) -> Vec<u8> {
         match self {
-            SealedFor::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
-            SealedFor::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
-            SealedFor::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
-            SealedFor::Lease { cluster, image, user }
-            | SealedFor::Letter { cluster, image, user }
-            | SealedFor::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
+            SealContext::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
+            SealContext::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
+            SealContext::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
+            SealContext::Lease { cluster, image, user }
+            | SealContext::Letter { cluster, image, user }
+            | SealContext::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
         }
     }
 }
 
 /// The data released for a view: the image's data key, and the original's media type and name.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Released {
+pub struct ViewKey {
     pub data_key: [u8; 32],
     /// Media type of the original.
     pub media_type: String,
@@ -98,47 +98,47 @@ pub struct Released {
 impl PublicKey {
     /// Returns whether data can be sealed to this key. Weak keys are rejected, because anyone could compute the shared
     /// secret.
-    pub fn takes_seals(&self) -> bool {
+    pub fn is_valid_recipient(&self) -> bool {
         SUITE.setup_sealer(&[], &HpkePublicKey(self.0.to_vec())).is_ok()
     }
 }
 
-/// Seals `plain` to the public key `to`. Returns `None` if the key is weak (see [`PublicKey::takes_seals`]).
-pub fn seal(plain: &[u8], to: &PublicKey, purpose: &SealedFor) -> Option<Vec<u8>> {
-    let to = HpkePublicKey(to.0.to_vec());
-    let (encapsulated, sealed) = SUITE.seal(purpose.info(), &purpose.associated(), plain, &to).ok()?;
+/// Seals `plaintext` to the public key `recipient`. Returns `None` if the key is weak (see [`PublicKey::is_valid_recipient`]).
+pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &SealContext) -> Option<Vec<u8>> {
+    let recipient = HpkePublicKey(recipient.0.to_vec());
+    let (encapsulated, sealed) = SUITE.seal(context.info(), &context.associated_data(), plaintext, &recipient).ok()?;
     Some([encapsulated.0, sealed].concat())
 }
 
 /// Opens a ciphertext sealed to this user. Returns `None` if the recipient or context differs, or if the ciphertext was
 /// modified.
-pub fn open(sealed: &[u8], secret: &UserSecret, purpose: &SealedFor) -> Option<Vec<u8>> {
-    open_with(sealed, secret.opening_key(), purpose)
+pub fn open(sealed: &[u8], secret: &UserSecret, context: &SealContext) -> Option<Vec<u8>> {
+    open_with(sealed, secret.agreement_key(), context)
 }
 
-fn open_with(sealed: &[u8], secret: &[u8; 32], purpose: &SealedFor) -> Option<Vec<u8>> {
+fn open_with(sealed: &[u8], secret: &[u8; 32], context: &SealContext) -> Option<Vec<u8>> {
     let (encapsulated, sealed) = sealed.split_at_checked(ENCAPSULATED_BYTES)?;
     let encapsulated = EncapsulatedSecret(encapsulated.to_vec());
     let secret = HpkePrivateKey::from(secret.to_vec());
-    SUITE.open(&encapsulated, purpose.info(), &purpose.associated(), sealed, &secret).ok()
+    SUITE.open(&encapsulated, context.info(), &context.associated_data(), sealed, &secret).ok()
 }
 
 /// The cluster's HPKE key pair. Every node derives it from the cluster key.
-pub struct ClusterReader {
+pub struct ClusterKeyPair {
     secret: [u8; 32],
     public: PublicKey,
 }
 
-impl Drop for ClusterReader {
+impl Drop for ClusterKeyPair {
     fn drop(&mut self) {
         self.secret.zeroize();
     }
 }
 
-impl ClusterReader {
-    pub fn new(cluster_key: &[u8; 32]) -> ClusterReader {
+impl ClusterKeyPair {
+    pub fn new(cluster_key: &[u8; 32]) -> ClusterKeyPair {
         let secret = blake3::derive_key("image-cloud 2026 cluster reader v1", cluster_key);
-        ClusterReader { secret, public: PublicKey::of_agreement(&secret) }
+        ClusterKeyPair { secret, public: PublicKey::from_agreement_secret(&secret) }
     }
 
     /// Returns the public key for sealing data to the cluster.
@@ -148,8 +148,8 @@ impl ClusterReader {
 
     /// Opens a ciphertext sealed to the cluster. Returns `None` if the recipient or context differs, or if the
     /// ciphertext was modified.
-    pub fn open(&self, sealed: &[u8], purpose: &SealedFor) -> Option<Vec<u8>> {
-        open_with(sealed, &self.secret, purpose)
+    pub fn open(&self, sealed: &[u8], context: &SealContext) -> Option<Vec<u8>> {
+        open_with(sealed, &self.secret, context)
     }
 }
 
@@ -157,7 +157,7 @@ impl ClusterReader {
 mod tests {
     use super::*;
 
-    const RELEASE: SealedFor = SealedFor::Release {
+    const RELEASE_CONTEXT: SealContext = SealContext::Release {
         cluster: ClusterId([1; 32]),
         image: ImageId([2; 32]),
         user: UserId([3; 32]),
@@ -165,55 +165,55 @@ mod tests {
     };
 
     #[test]
-    fn only_the_reader_can_open_it_and_only_for_its_purpose() {
+    fn open_requires_matching_key_and_context() {
         let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
-        let sealed = seal(b"key", &alice.public().agreement, &RELEASE).unwrap();
-        assert_eq!(open(&sealed, &alice, &RELEASE).as_deref(), Some(&b"key"[..]));
-        assert_eq!(open(&sealed, &bob, &RELEASE), None);
-        let SealedFor::Release { cluster, image, user, id } = RELEASE else { unreachable!() };
-        for other in [
-            SealedFor::Release { cluster: ClusterId([5; 32]), image, user, id },
-            SealedFor::Release { cluster, image: ImageId([5; 32]), user, id },
-            SealedFor::Release { cluster, image, user: UserId([5; 32]), id },
-            SealedFor::Release { cluster, image, user, id: RequestId([5; 16]) },
-            SealedFor::Lease { cluster, image, user },
-            SealedFor::LocalSeal { cluster, user, id },
+        let sealed = seal(b"key", &alice.public().agreement, &RELEASE_CONTEXT).unwrap();
+        assert_eq!(open(&sealed, &alice, &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
+        assert_eq!(open(&sealed, &bob, &RELEASE_CONTEXT), None);
+        let SealContext::Release { cluster, image, user, id } = RELEASE_CONTEXT else { unreachable!() };
+        for other_context in [
+            SealContext::Release { cluster: ClusterId([5; 32]), image, user, id },
+            SealContext::Release { cluster, image: ImageId([5; 32]), user, id },
+            SealContext::Release { cluster, image, user: UserId([5; 32]), id },
+            SealContext::Release { cluster, image, user, id: RequestId([5; 16]) },
+            SealContext::Lease { cluster, image, user },
+            SealContext::LocalSeal { cluster, user, id },
         ] {
-            assert_eq!(open(&sealed, &alice, &other), None, "{other:?}");
+            assert_eq!(open(&sealed, &alice, &other_context), None, "{other_context:?}");
         }
         for byte in 0..sealed.len() {
-            let mut altered = sealed.clone();
-            altered[byte] ^= 1;
-            assert_eq!(open(&altered, &alice, &RELEASE), None, "byte {byte}");
+            let mut tampered = sealed.clone();
+            tampered[byte] ^= 1;
+            assert_eq!(open(&tampered, &alice, &RELEASE_CONTEXT), None, "byte {byte}");
         }
         for length in 0..sealed.len() {
-            assert_eq!(open(&sealed[..length], &alice, &RELEASE), None, "{length} bytes");
+            assert_eq!(open(&sealed[..length], &alice, &RELEASE_CONTEXT), None, "{length} bytes");
         }
     }
 
     /// The test vector was generated with the `hpke` crate (0.15), an independent RFC 9180 implementation, using the
     /// same cipher suite.
     #[test]
-    fn data_sealed_by_another_implementation_can_be_opened() {
+    fn opens_ciphertext_from_another_implementation() {
         let sealed =
             "b13c9414c881fefd7341f59aa86d2282696bafa87b85e6b40fde70562e635d0b80c2b821050db6712818f9e4f07174904f3c08";
         let sealed = data_encoding::HEXLOWER.decode(sealed.as_bytes()).unwrap();
-        assert_eq!(open(&sealed, &UserSecret::from_bytes(&[1; 64]), &RELEASE).as_deref(), Some(&b"key"[..]));
+        assert_eq!(open(&sealed, &UserSecret::from_bytes(&[1; 64]), &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
     }
 
     #[test]
-    fn every_node_derives_the_same_cluster_keys() {
-        let (one, two) = (ClusterReader::new(&[7; 32]), ClusterReader::new(&[7; 32]));
-        assert_eq!(one.public(), two.public());
-        let sealed = seal(b"key", &one.public(), &RELEASE).unwrap();
-        assert_eq!(two.open(&sealed, &RELEASE).as_deref(), Some(&b"key"[..]));
-        assert_eq!(ClusterReader::new(&[8; 32]).open(&sealed, &RELEASE), None);
+    fn cluster_key_pair_is_deterministic() {
+        let (first, second) = (ClusterKeyPair::new(&[7; 32]), ClusterKeyPair::new(&[7; 32]));
+        assert_eq!(first.public(), second.public());
+        let sealed = seal(b"key", &first.public(), &RELEASE_CONTEXT).unwrap();
+        assert_eq!(second.open(&sealed, &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
+        assert_eq!(ClusterKeyPair::new(&[8; 32]).open(&sealed, &RELEASE_CONTEXT), None);
     }
 
     #[test]
-    fn nothing_is_sealed_to_a_weak_key() {
-        assert_eq!(seal(b"key", &PublicKey([0; 32]), &RELEASE), None);
-        assert!(!PublicKey([0; 32]).takes_seals());
-        assert!(UserSecret::from_bytes(&[1; 64]).public().agreement.takes_seals());
+    fn weak_recipient_key_is_rejected() {
+        assert_eq!(seal(b"key", &PublicKey([0; 32]), &RELEASE_CONTEXT), None);
+        assert!(!PublicKey([0; 32]).is_valid_recipient());
+        assert!(UserSecret::from_bytes(&[1; 64]).public().agreement.is_valid_recipient());
     }
 }

@@ -51,34 +51,34 @@ impl UserSecret {
     /// Returns the corresponding public keys.
     pub fn public(&self) -> UserKeys {
         let mut signing = [0; 32];
-        signing.copy_from_slice(self.pair().public_key().as_ref());
-        UserKeys { signing: PublicKey(signing), agreement: PublicKey::of_agreement(&self.agreement) }
+        signing.copy_from_slice(self.signing_key_pair().public_key().as_ref());
+        UserKeys { signing: PublicKey(signing), agreement: PublicKey::from_agreement_secret(&self.agreement) }
     }
 
     pub fn sign(&self, message: &[u8]) -> Signature {
-        let signature = self.pair().sign(message);
+        let signature = self.signing_key_pair().sign(message);
         signature.as_ref().try_into().expect("an Ed25519 signature has 64 bytes")
     }
 
-    fn pair(&self) -> Ed25519KeyPair {
+    fn signing_key_pair(&self) -> Ed25519KeyPair {
         Ed25519KeyPair::from_seed_unchecked(&self.signing).expect("any 32 bytes are a seed")
     }
 
-    pub(super) fn opening_key(&self) -> &[u8; 32] {
+    pub(super) fn agreement_key(&self) -> &[u8; 32] {
         &self.agreement
     }
 }
 
 impl PublicKey {
     /// Derives the public key from an X25519 private key.
-    pub(super) fn of_agreement(secret: &[u8; 32]) -> PublicKey {
+    pub(super) fn from_agreement_secret(secret: &[u8; 32]) -> PublicKey {
         let secret = PrivateKey::from_private_key(&X25519, secret).expect("any 32 bytes are an X25519 key");
         let public = secret.compute_public_key().expect("an X25519 key has a public half");
         PublicKey(public.as_ref().try_into().expect("which has 32 bytes"))
     }
 
     /// Returns whether `signature` is a valid signature of `message` under this key.
-    pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
+    pub fn verify(&self, message: &[u8], signature: &Signature) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
     }
 }
@@ -88,22 +88,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_valid_only_for_its_message_and_key() {
+    fn signature_is_bound_to_message_and_key() {
         let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
         let signature = alice.sign(b"message");
-        assert!(alice.public().signing.has_signed(b"message", &signature));
-        assert!(!alice.public().signing.has_signed(b"massage", &signature));
-        assert!(!bob.public().signing.has_signed(b"message", &signature));
+        assert!(alice.public().signing.verify(b"message", &signature));
+        assert!(!alice.public().signing.verify(b"massage", &signature));
+        assert!(!bob.public().signing.verify(b"message", &signature));
         for byte in 0..SIGNATURE_BYTES {
-            let mut altered = signature;
-            altered[byte] ^= 1;
-            assert!(!alice.public().signing.has_signed(b"message", &altered), "byte {byte}");
+            let mut tampered = signature;
+            tampered[byte] ^= 1;
+            assert!(!alice.public().signing.verify(b"message", &tampered), "byte {byte}");
         }
-        assert!(!PublicKey([0; 32]).has_signed(b"message", &[0; 64]), "no signature is valid for a weak key");
+        assert!(!PublicKey([0; 32]).verify(b"message", &[0; 64]), "no signature is valid for a weak key");
     }
 
     #[test]
-    fn a_secret_is_hidden_in_debug_output_and_restored_from_its_bytes() {
+    fn secret_is_redacted_and_round_trips() {
         let secret = UserSecret::from_bytes(&[7; 64]);
         assert_eq!(format!("{secret:?}"), "UserSecret(…)");
         assert_eq!(UserSecret::from_bytes(&secret.to_bytes()), secret);

@@ -10,8 +10,8 @@ mod request_signing;
 mod share_link_secret;
 mod tls;
 
-pub use blob_key::SecondKey;
-pub use hpke::{ClusterReader, Released, SealedFor, open, seal};
+pub use blob_key::BlobKey;
+pub use hpke::{ClusterKeyPair, SealContext, ViewKey, open, seal};
 pub use keys::{SIGNATURE_BYTES, Signature, UserSecret};
-pub use request_signing::{Authorization, AuthorizationError, SCHEME, SignedRequest};
+pub use request_signing::{AUTH_SCHEME, Authorization, AuthorizationError, SignedRequest};
 pub use share_link_secret::LinkSecret;

@@ -26,10 +26,10 @@ use thiserror::Error;
 
 use super::keys::{SIGNATURE_BYTES, Signature, UserSecret};
 use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
-use crate::protocol::user::{BodyHash, Date, PublicKey};
+use crate::protocol::user::{BodyHash, PublicKey, UnixMillis};
 
 /// The `Authorization` scheme for signed requests.
-pub const SCHEME: &str = "Image-Cloud";
+pub const AUTH_SCHEME: &str = "Image-Cloud";
 
 /// The request fields covered by a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,12 +45,12 @@ pub struct SignedRequest<'a> {
     /// BLAKE3-256 of the body.
     pub body: BodyHash,
     /// Signing time, according to the signer's clock.
-    pub at: Date,
+    pub at: UnixMillis,
     pub id: RequestId,
 }
 
 impl SignedRequest<'_> {
-    fn message(&self) -> Vec<u8> {
+    fn canonical_message(&self) -> Vec<u8> {
         let SignedRequest { cluster, user, key, method, path, body, at, id } = self;
         format!(
             "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod={method}\npath={path}\nbody={body}\n\
@@ -62,12 +62,12 @@ impl SignedRequest<'_> {
 
     pub fn sign(&self, secret: &UserSecret) -> Authorization {
         let SignedRequest { user, key, body, at, .. } = *self;
-        Authorization { user, key, at, body, signature: secret.sign(&self.message()) }
+        Authorization { user, key, at, body, signature: secret.sign(&self.canonical_message()) }
     }
 
     /// Returns whether `signature` is valid for this request under the given public key.
-    pub fn is_signed_by(&self, signing: &PublicKey, signature: &Signature) -> bool {
-        !self.path.contains('\n') && signing.has_signed(&self.message(), signature)
+    pub fn is_signed_by(&self, public_key: &PublicKey, signature: &Signature) -> bool {
+        !self.path.contains('\n') && public_key.verify(&self.canonical_message(), signature)
     }
 }
 
@@ -78,7 +78,7 @@ pub struct Authorization {
     /// ID of the signing key.
     pub key: UserKeyId,
     /// Signing time.
-    pub at: Date,
+    pub at: UnixMillis,
     /// BLAKE3-256 of the body.
     pub body: BodyHash,
     pub signature: Signature,
@@ -86,7 +86,7 @@ pub struct Authorization {
 
 /// The `Authorization` header is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the Authorization header is not of the form {SCHEME} user=…,key=…,time=…,body=…,signature=…: {why}")]
+#[error("the Authorization header is not of the form {AUTH_SCHEME} user=…,key=…,time=…,body=…,signature=…: {why}")]
 pub struct AuthorizationError {
     pub why: String,
 }
@@ -95,27 +95,28 @@ impl fmt::Display for Authorization {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Authorization { user, key, at, body, signature } = self;
         let signature = BASE64_STANDARD.encode(signature);
-        write!(formatter, "{SCHEME} user={user},key={key},time={},body={body},signature={signature}", at.0)
+        write!(formatter, "{AUTH_SCHEME} user={user},key={key},time={},body={body},signature={signature}", at.0)
     }
 }
 
 impl Authorization {
     /// Parses the header parameters that follow the scheme.
     pub fn parse(parameters: &str) -> Result<Authorization, AuthorizationError> {
-        let error = |why: &dyn fmt::Display| AuthorizationError { why: why.to_string() };
+        let to_error = |reason: &dyn fmt::Display| AuthorizationError { why: reason.to_string() };
         let mut parts = parameters.split(',');
-        let mut next = |name: &str| {
+        let mut next_param = |name: &str| {
             let part = parts.next().and_then(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
             part.ok_or_else(|| AuthorizationError { why: format!("{name}= is missing, or not in its place") })
         };
-        let user = next("user")?.parse().map_err(|why: String| error(&why))?;
-        let key = next("key")?.parse().map_err(|why: String| error(&why))?;
-        let at = next("time")?.parse().map(Date).map_err(|why| error(&why))?;
-        let body = next("body")?.parse().map_err(|why: String| error(&why))?;
-        let signature = BASE64_STANDARD.decode(next("signature")?).map_err(|why| error(&why))?;
-        let signature = signature.try_into().map_err(|_| error(&format!("a signature has {SIGNATURE_BYTES} bytes")))?;
+        let user = next_param("user")?.parse().map_err(|error: String| to_error(&error))?;
+        let key = next_param("key")?.parse().map_err(|error: String| to_error(&error))?;
+        let at = next_param("time")?.parse().map(UnixMillis).map_err(|error| to_error(&error))?;
+        let body = next_param("body")?.parse().map_err(|error: String| to_error(&error))?;
+        let signature = BASE64_STANDARD.decode(next_param("signature")?).map_err(|error| to_error(&error))?;
+        let signature =
+            signature.try_into().map_err(|_| to_error(&format!("a signature has {SIGNATURE_BYTES} bytes")))?;
         if parts.next().is_some() {
-            return Err(error(&"there is more behind the signature"));
+            return Err(to_error(&"there is more behind the signature"));
         }
         Ok(Authorization { user, key, at, body, signature })
     }
@@ -125,8 +126,8 @@ impl Authorization {
 mod tests {
     use super::*;
 
-    fn secret(number: u8) -> UserSecret {
-        UserSecret::from_bytes(&[number; 64])
+    fn secret(seed: u8) -> UserSecret {
+        UserSecret::from_bytes(&[seed; 64])
     }
 
     fn request() -> SignedRequest<'static> {
@@ -137,56 +138,56 @@ mod tests {
             key: keys.id(),
             method: "POST",
             path: "/api/v1/images/rights?a=b",
-            body: BodyHash::of(b"body"),
-            at: Date(1_700_000_000_000),
+            body: BodyHash::from_body(b"body"),
+            at: UnixMillis(1_700_000_000_000),
             id: RequestId([3; 16]),
         }
     }
 
     #[test]
-    fn a_signature_covers_every_field_of_the_request() {
+    fn signature_covers_every_field() {
         let request = request();
         let (key, signature) = (secret(1).public().signing, request.sign(&secret(1)).signature);
         assert!(request.is_signed_by(&key, &signature));
-        let altered = [
+        let tampered_requests = [
             SignedRequest { cluster: ClusterId([2; 32]), ..request },
             SignedRequest { user: UserId([2; 32]), ..request },
             SignedRequest { key: UserKeyId([2; 8]), ..request },
             SignedRequest { method: "PUT", ..request },
             SignedRequest { path: "/api/v1/images/rights?a=c", ..request },
             SignedRequest { path: "/api/v1/images/rights?a=b\nbody=", ..request },
-            SignedRequest { body: BodyHash::of(b"Body"), ..request },
-            SignedRequest { at: Date(1_700_000_000_001), ..request },
+            SignedRequest { body: BodyHash::from_body(b"Body"), ..request },
+            SignedRequest { at: UnixMillis(1_700_000_000_001), ..request },
             SignedRequest { id: RequestId([4; 16]), ..request },
         ];
-        for altered in altered {
-            assert!(!altered.is_signed_by(&key, &signature), "{altered:?}");
+        for tampered in tampered_requests {
+            assert!(!tampered.is_signed_by(&key, &signature), "{tampered:?}");
         }
         assert!(!request.is_signed_by(&secret(2).public().signing, &signature));
     }
 
     /// Third-party clients sign the same message, so its format must not change.
     #[test]
-    fn the_signed_text_is_the_documented_one() {
+    fn canonical_message_matches_documentation() {
         let SignedRequest { cluster, user, key, body, .. } = request();
-        let text = format!(
+        let expected = format!(
             "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod=POST\npath=/api/v1/images/rights?a=b\n\
              body={body}\ntime=1700000000000\nid=03030303030303030303030303030303\n"
         );
-        assert_eq!(String::from_utf8(request().message()).unwrap(), text);
+        assert_eq!(String::from_utf8(request().canonical_message()).unwrap(), expected);
     }
 
     #[test]
-    fn a_header_is_parsed_back_and_damaged_ones_are_refused() {
+    fn header_round_trips_and_malformed_headers_are_rejected() {
         let authorization = request().sign(&secret(1));
-        let text = authorization.to_string();
-        let (scheme, parameters) = text.split_once(' ').unwrap();
-        assert_eq!(scheme, SCHEME);
+        let header = authorization.to_string();
+        let (scheme, parameters) = header.split_once(' ').unwrap();
+        assert_eq!(scheme, AUTH_SCHEME);
         assert_eq!(Authorization::parse(parameters), Ok(authorization));
-        for wrong in
+        for malformed in
             ["", "user=1", &parameters[1..], &format!("{parameters},x=1"), &parameters.replace("time=", "time=-")]
         {
-            assert!(Authorization::parse(wrong).is_err(), "{wrong}");
+            assert!(Authorization::parse(malformed).is_err(), "{malformed}");
         }
     }
 }

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use zeroize::ZeroizeOnDrop;
 
-use super::blob_key::SecondKey;
+use super::blob_key::BlobKey;
 use crate::id::UserId;
 use crate::protocol::share_links::{LIST_PURPOSE, TOKEN_PURPOSE, link_id};
 
@@ -14,9 +14,9 @@ use crate::protocol::share_links::{LIST_PURPOSE, TOKEN_PURPOSE, link_id};
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]
 pub struct LinkSecret(pub [u8; 16]);
 
-struct Key;
+struct KeyLength;
 
-impl KeyType for Key {
+impl KeyType for KeyLength {
     fn len(&self) -> usize {
         32
     }
@@ -25,10 +25,10 @@ impl KeyType for Key {
 impl LinkSecret {
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let mut key = [0; 32];
-        let pseudorandom = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
+        let prk = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
         let purpose = [purpose.as_bytes()];
-        let expanded = pseudorandom.expand(&purpose, Key).and_then(|expanded| expanded.fill(&mut key));
-        expanded.expect("HKDF makes up to 8,160 bytes");
+        let result = prk.expand(&purpose, KeyLength).and_then(|result| result.fill(&mut key));
+        result.expect("HKDF makes up to 8,160 bytes");
         key
     }
 
@@ -43,17 +43,17 @@ impl LinkSecret {
     }
 
     /// Derives the key that encrypts the link's image list.
-    pub fn list_key(&self) -> SecondKey {
-        SecondKey(self.derive(LIST_PURPOSE))
+    pub fn list_key(&self) -> BlobKey {
+        BlobKey(self.derive(LIST_PURPOSE))
     }
 
     /// Encodes the secret for the URL fragment.
-    pub fn text(&self) -> String {
+    pub fn encode(&self) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(self.0)
     }
 
     /// Parses a secret from a URL fragment.
-    pub fn parse(text: &str) -> Option<LinkSecret> {
-        Some(LinkSecret(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok()?))
+    pub fn parse(encode: &str) -> Option<LinkSecret> {
+        Some(LinkSecret(BASE64_URL_SAFE_NO_PAD.decode(encode).ok()?.try_into().ok()?))
     }
 }

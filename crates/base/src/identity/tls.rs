@@ -15,8 +15,8 @@ struct TlsKey(UserSecret);
 
 impl SigningKey for TlsKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let key = || Box::new(TlsKey(self.0.clone())) as Box<dyn Signer>;
-        offered.contains(&SignatureScheme::ED25519).then(key)
+        let new_signer = || Box::new(TlsKey(self.0.clone())) as Box<dyn Signer>;
+        offered.contains(&SignatureScheme::ED25519).then(new_signer)
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -36,15 +36,15 @@ impl Signer for TlsKey {
 
 impl UserSecret {
     /// Returns the TLS identity for this user: the raw public key and its signer.
-    pub fn in_tls(&self) -> Arc<CertifiedKey> {
-        let shown = CertificateDer::from(self.public().signing.in_tls().to_vec());
-        Arc::new(CertifiedKey::new(vec![shown], Arc::new(TlsKey(self.clone()))))
+    pub fn to_certified_key(&self) -> Arc<CertifiedKey> {
+        let raw_public_key = CertificateDer::from(self.public().signing.to_spki().to_vec());
+        Arc::new(CertifiedKey::new(vec![raw_public_key], Arc::new(TlsKey(self.clone()))))
     }
 }
 
 impl PublicKey {
     /// Encodes this signing key as a DER `SubjectPublicKeyInfo`, as sent in TLS.
-    pub fn in_tls(&self) -> SubjectPublicKeyInfoDer<'static> {
+    pub fn to_spki(&self) -> SubjectPublicKeyInfoDer<'static> {
         public_key_to_spki(&alg_id::ED25519, self.0)
     }
 }

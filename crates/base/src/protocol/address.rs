@@ -49,7 +49,7 @@ impl Address {
 
     /// Returns the socket address if it needs no DNS lookup. `localhost` maps to 127.0.0.1; other hostnames return
     /// `None`.
-    pub fn fixed(&self) -> Option<SocketAddr> {
+    pub fn to_socket_addr(&self) -> Option<SocketAddr> {
         match self {
             Address::Ip(address) => Some(*address),
             Address::Name(name, port) => (name == "localhost").then(|| (Ipv4Addr::LOCALHOST, *port).into()),
@@ -59,12 +59,12 @@ impl Address {
     /// Returns whether this is a loopback address. `localhost` is the only hostname that qualifies, because others
     /// depend on DNS.
     pub fn is_loopback(&self) -> bool {
-        self.fixed().is_some_and(|address| address.ip().is_loopback())
+        self.to_socket_addr().is_some_and(|address| address.ip().is_loopback())
     }
 
     /// Returns whether this is a wildcard address: `0.0.0.0` or `[::]`.
     pub fn is_unspecified(&self) -> bool {
-        self.fixed().is_some_and(|address| address.ip().is_unspecified())
+        self.to_socket_addr().is_some_and(|address| address.ip().is_unspecified())
     }
 }
 
@@ -91,8 +91,8 @@ impl FromStr for Address {
             return Ok(Address::Ip(address));
         }
         // Accept only names that are valid in a certificate. A trailing dot is meaningful only to resolvers.
-        let is_name = |name: &str| DnsName::try_from(name).is_ok() && !name.ends_with('.');
-        let parts = text.rsplit_once(':').filter(|(name, _)| is_name(name));
+        let is_valid_hostname = |name: &str| DnsName::try_from(name).is_ok() && !name.ends_with('.');
+        let parts = text.rsplit_once(':').filter(|(name, _)| is_valid_hostname(name));
         let address = parts.and_then(|(name, port)| Some(Address::Name(name.to_ascii_lowercase(), port.parse().ok()?)));
         address.ok_or_else(|| AddressError(text.to_owned()))
     }
@@ -101,7 +101,8 @@ impl FromStr for Address {
 /// The binary representation. The first two variants encode exactly like [`SocketAddr`], for compatibility with logs
 /// written by earlier releases.
 #[derive(Serialize, Deserialize)]
-enum Encoded {
+#[serde(rename = "Encoded")]
+enum WireAddress {
     V4(SocketAddrV4),
     V6(SocketAddrV6),
     Name(String, u16),
@@ -113,9 +114,9 @@ impl Serialize for Address {
             return serializer.collect_str(self);
         }
         let encoded = match self {
-            Address::Ip(SocketAddr::V4(address)) => Encoded::V4(*address),
-            Address::Ip(SocketAddr::V6(address)) => Encoded::V6(*address),
-            Address::Name(name, port) => Encoded::Name(name.clone(), *port),
+            Address::Ip(SocketAddr::V4(address)) => WireAddress::V4(*address),
+            Address::Ip(SocketAddr::V6(address)) => WireAddress::V6(*address),
+            Address::Name(name, port) => WireAddress::Name(name.clone(), *port),
         };
         encoded.serialize(serializer)
     }
@@ -126,10 +127,10 @@ impl<'de> Deserialize<'de> for Address {
         if deserializer.is_human_readable() {
             return String::deserialize(deserializer)?.parse().map_err(de::Error::custom);
         }
-        Ok(match Encoded::deserialize(deserializer)? {
-            Encoded::V4(address) => Address::Ip(address.into()),
-            Encoded::V6(address) => Address::Ip(address.into()),
-            Encoded::Name(name, port) => Address::Name(name, port),
+        Ok(match WireAddress::deserialize(deserializer)? {
+            WireAddress::V4(address) => Address::Ip(address.into()),
+            WireAddress::V6(address) => Address::Ip(address.into()),
+            WireAddress::Name(name, port) => Address::Name(name, port),
         })
     }
 }
@@ -139,19 +140,19 @@ mod tests {
     use super::*;
     use crate::protocol::codec::{decode, encode};
 
-    fn address(text: &str) -> Address {
+    fn parse_address(text: &str) -> Address {
         text.parse().unwrap()
     }
 
     /// Logs and snapshots from earlier releases, which did not support hostnames, use this encoding for IP addresses.
     #[test]
-    fn ip_addresses_have_the_encoding_of_earlier_releases() {
+    fn ip_encoding_is_backward_compatible() {
         let v4 = vec![0, 10, 0, 0, 1, 251, 0x41, 0x1f];
         let v6 = [&[1, 0xfd][..], &[0; 14], &[1, 251, 0x41, 0x1f]].concat();
         let name = [&[2, 6][..], b"node-1", &[251, 0x41, 0x1f]].concat();
         for (text, bytes) in [("10.0.0.1:8001", v4), ("[fd00::1]:8001", v6), ("node-1:8001", name)] {
-            assert_eq!(encode(&address(text)).unwrap(), bytes, "{text}");
-            assert_eq!(decode::<Address>(&bytes).unwrap(), address(text));
+            assert_eq!(encode(&parse_address(text)).unwrap(), bytes, "{text}");
+            assert_eq!(decode::<Address>(&bytes).unwrap(), parse_address(text));
             if let Ok(ip) = text.parse::<SocketAddr>() {
                 assert_eq!(encode(&ip).unwrap(), bytes, "{text}");
             }
@@ -161,16 +162,16 @@ mod tests {
     #[test]
     fn addresses_round_trip_through_text_and_json() {
         for text in ["127.0.0.1:8001", "[::1]:8001", "localhost:8001", "node-2.example:8001", "cloud_node_2:8001"] {
-            assert_eq!(address(text).to_string(), text);
+            assert_eq!(parse_address(text).to_string(), text);
             let json = format!("\"{text}\"");
-            assert_eq!(serde_json::to_string(&address(text)).unwrap(), json);
-            assert_eq!(serde_json::from_str::<Address>(&json).unwrap(), address(text));
+            assert_eq!(serde_json::to_string(&parse_address(text)).unwrap(), json);
+            assert_eq!(serde_json::from_str::<Address>(&json).unwrap(), parse_address(text));
         }
-        assert_eq!(address("Node-2.Example:8001"), address("node-2.example:8001"));
+        assert_eq!(parse_address("Node-2.Example:8001"), parse_address("node-2.example:8001"));
     }
 
     #[test]
-    fn a_text_that_is_no_address_is_quoted_in_the_error() {
+    fn invalid_address_is_quoted_in_error() {
         for text in [
             "",
             "8001",
@@ -195,13 +196,13 @@ mod tests {
     }
 
     #[test]
-    fn localhost_is_loopback_and_no_other_name_is() {
+    fn localhost_is_the_only_loopback_hostname() {
         for text in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "localhost:1", "LOCALHOST:1"] {
-            assert!(address(text).is_loopback(), "{text}");
+            assert!(parse_address(text).is_loopback(), "{text}");
         }
         for text in ["10.0.0.1:1", "0.0.0.0:1", "node-1:1", "localhost.example:1", "ip6-localhost:1"] {
-            assert!(!address(text).is_loopback(), "{text}");
+            assert!(!parse_address(text).is_loopback(), "{text}");
         }
-        assert!(address("0.0.0.0:1").is_unspecified() && !address("node-1:1").is_unspecified());
+        assert!(parse_address("0.0.0.0:1").is_unspecified() && !parse_address("node-1:1").is_unspecified());
     }
 }

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use crate::id::{KeyId, hexadecimal_id};
 
 /// Chunk size for blob transfers between nodes, in bytes.
-pub const PIECE_BYTES: u64 = 128 << 10;
+pub const CHUNK_BYTES: u64 = 128 << 10;
 
 hexadecimal_id!(
     /// The BLAKE3-256 hash of an encrypted file.
@@ -20,7 +20,9 @@ hexadecimal_id!(
 
 /// A reference to a blob stored in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
-pub struct KeptFile {
+#[serde(rename = "KeptFile")]
+#[schema(as = KeptFile)]
+pub struct BlobRef {
     /// The blob's BLAKE3-256 hash.
     pub hash: FileHash,
     /// The blob's size in bytes.
@@ -29,21 +31,24 @@ pub struct KeptFile {
 
 /// The blob attached to an offer, and the key that its recipient needs to decrypt it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct KeptOffer {
+#[serde(rename = "KeptOffer")]
+#[schema(as = KeptOffer)]
+pub struct OfferBlob {
     /// The stored blob.
-    pub file: KeptFile,
+    pub file: BlobRef,
     /// The blob key, encrypted to the recipient and base64-encoded.
     pub key: String,
 }
 
 /// A node-to-node blob request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeptRequest {
+#[serde(rename = "KeptRequest")]
+pub enum BlobRequest {
     /// Replicates a blob: the receiver fetches it from the sender and persists it before responding.
-    Take(KeptFile),
-    /// Requests the next chunk of a blob, up to [`PIECE_BYTES`].
+    Take(BlobRef),
+    /// Requests the next chunk of a blob, up to [`CHUNK_BYTES`].
     Piece {
-        file: KeptFile,
+        file: BlobRef,
         /// Byte offset of the chunk. At the end of the blob, the response is an empty chunk, which confirms that the
         /// node has the blob.
         from: u64,
@@ -52,9 +57,10 @@ pub enum KeptRequest {
     Keys { current: KeyId },
 }
 
-/// The response to a [`KeptRequest`].
+/// The response to a [`BlobRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeptResponse {
+#[serde(rename = "KeptResponse")]
+pub enum BlobResponse {
     /// The blob has been persisted.
     Taken,
     Piece(Bytes),
@@ -71,7 +77,7 @@ pub enum KeptResponse {
 
 /// HTTP routes for blobs, shared by the client and the server.
 pub mod route {
-    /// `PUT` (signed): stores the body as a blob and returns its [`KeptFile`](super::KeptFile). `GET` (signed):
+    /// `PUT` (signed): stores the body as a blob and returns its [`BlobRef`](super::BlobRef). `GET` (signed):
     /// downloads the blob of the offer given by `letter=`, starting at byte offset `from=`.
-    pub const KEPT: &str = "/api/v1/kept";
+    pub const BLOBS: &str = "/api/v1/kept";
 }

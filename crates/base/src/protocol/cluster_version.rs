@@ -20,39 +20,42 @@ use utoipa::ToSchema;
 
 /// A cluster version. The same number is sent at the start of every connection between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
-pub struct Level(pub u16);
+#[serde(rename = "Level")]
+#[schema(as = Level)]
+pub struct ClusterVersion(pub u16);
 
 /// The first release of each cluster version, oldest first.
-const RELEASES: [(Level, &str); 3] = [(Level(7), "0.1.0"), (Level(8), "0.2.0"), (Level(9), "0.3.0")];
+const RELEASES: [(ClusterVersion, &str); 3] =
+    [(ClusterVersion(7), "0.1.0"), (ClusterVersion(8), "0.2.0"), (ClusterVersion(9), "0.3.0")];
 
-impl Level {
+impl ClusterVersion {
     /// The version assumed for data and responses without one, as written by release 0.1.0.
-    pub const UNNAMED: Level = Level(7);
+    pub const UNVERSIONED: ClusterVersion = ClusterVersion(7);
     /// The oldest version that this binary supports.
-    pub const OLDEST: Level = Level(7);
+    pub const OLDEST: ClusterVersion = ClusterVersion(7);
     /// The first version with blob storage.
-    pub const KEEPS_PICTURES: Level = Level(8);
+    pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The newest version that this binary supports.
-    pub const NEWEST: Level = Level(9);
+    pub const NEWEST: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes accept invitations bound to a user name.
-    pub const NAMED_INVITATIONS: Level = Level(8);
+    pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
     /// The first version whose snapshots record which blobs were withdrawn.
-    pub const WITHDRAWALS: Level = Level(9);
+    pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes look up blobs in a per-cluster subdirectory.
-    pub const BLOB_SUBDIRECTORIES: Level = Level(9);
+    pub const BLOB_SUBDIRECTORIES: ClusterVersion = ClusterVersion(9);
 }
 
-impl Default for Level {
+impl Default for ClusterVersion {
     fn default() -> Self {
-        Level::UNNAMED
+        ClusterVersion::UNVERSIONED
     }
 }
 
 /// Displays the first release with this version, because users are familiar with release numbers rather than cluster
 /// versions.
-impl fmt::Display for Level {
+impl fmt::Display for ClusterVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match RELEASES.iter().find(|(level, _)| level == self) {
+        match RELEASES.iter().find(|(version, _)| version == self) {
             Some((_, release)) => formatter.write_str(release),
             None => write!(formatter, "a release of level {}", self.0),
         }
@@ -64,11 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_level_belongs_to_this_release() {
-        let numbers = |release: &str| -> Vec<u32> {
+    fn newest_version_is_supported_by_this_release() {
+        let parse_semver = |release: &str| -> Vec<u32> {
             release.trim_end_matches("-dev").split('.').map(|number| number.parse().unwrap()).collect()
         };
-        assert!(numbers(env!("CARGO_PKG_VERSION")) >= numbers(&Level::NEWEST.to_string()));
-        assert!(RELEASES.is_sorted_by_key(|(level, _)| level) && RELEASES.last().unwrap().0 == Level::NEWEST);
+        assert!(parse_semver(env!("CARGO_PKG_VERSION")) >= parse_semver(&ClusterVersion::NEWEST.to_string()));
+        assert!(
+            RELEASES.is_sorted_by_key(|(version, _)| version) && RELEASES.last().unwrap().0 == ClusterVersion::NEWEST
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The binary encoding of the node protocol. This is the only module that uses bincode.
 //!
-//! Serialized types must not be recursive, contain a `Vec` of a zero-sized type, or exceed [`LIMIT_BYTES`]. Snapshots
-//! are sent in chunks and are limited to [`SNAPSHOT_LIMIT_BYTES`] instead.
+//! Serialized types must not be recursive, contain a `Vec` of a zero-sized type, or exceed [`MAX_MESSAGE_BYTES`]. Snapshots
+//! are sent in chunks and are limited to [`MAX_SNAPSHOT_BYTES`] instead.
 //!
 //! Encoding and decoding apply the same limit to the encoded bytes, so every encodable value can be decoded.
 //!
@@ -19,17 +19,17 @@ use thiserror::Error;
 ///
 /// A frame fits eight maximum-size ledger values, each with its key, command and log entry. Large frames matter on slow
 /// networks, because the next frame is sent only after the follower acknowledges the previous one.
-pub const LIMIT_BYTES: usize = 9 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 9 << 20;
 
 /// Maximum size of an encoded snapshot: 1 GiB.
-pub const SNAPSHOT_LIMIT_BYTES: usize = 1 << 30;
+pub const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
 /// Ratio of bincode's read limit to the input size limit. bincode counts each integer at its full width, up to 16
 /// bytes, although small numbers, lengths and tags encode as one byte. A lower factor would reject values that were
 /// encoded within the limit.
-const CHARGE_FACTOR: usize = 16;
-const CHARGE_LIMIT: usize = CHARGE_FACTOR * LIMIT_BYTES;
-const SNAPSHOT_CHARGE_LIMIT: usize = CHARGE_FACTOR * SNAPSHOT_LIMIT_BYTES;
+const DECODE_BUDGET_FACTOR: usize = 16;
+const MESSAGE_DECODE_BUDGET: usize = DECODE_BUDGET_FACTOR * MAX_MESSAGE_BYTES;
+const SNAPSHOT_DECODE_BUDGET: usize = DECODE_BUDGET_FACTOR * MAX_SNAPSHOT_BYTES;
 
 /// Size of the hasher's input buffer, in bytes. It batches the encoder's small writes.
 const HASH_BUFFER_BYTES: usize = 64 << 10;
@@ -59,9 +59,9 @@ pub enum CodecError {
 /// Encodes a value.
 ///
 /// # Errors
-/// Returns [`CodecError::TooLong`] if the result exceeds [`LIMIT_BYTES`].
+/// Returns [`CodecError::TooLong`] if the result exceeds [`MAX_MESSAGE_BYTES`].
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    encode_within::<LIMIT_BYTES, T>(value)
+    encode_bounded::<MAX_MESSAGE_BYTES, T>(value)
 }
 
 /// Appends an encoded value to `bytes`.
@@ -69,7 +69,7 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// # Errors
 /// Same as [`encode`]. `bytes` may be modified even on error.
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
-    append_within::<LIMIT_BYTES, T>(value, bytes)
+    append_bounded::<MAX_MESSAGE_BYTES, T>(value, bytes)
 }
 
 /// Decodes a value that spans all of `bytes`.
@@ -78,15 +78,15 @@ pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), C
 /// Returns [`CodecError::TooLong`] without decoding if the input exceeds the limit. Returns [`CodecError::Malformed`]
 /// or [`CodecError::TrailingBytes`] for invalid input.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    decode_within::<LIMIT_BYTES, CHARGE_LIMIT, T>(bytes)
+    decode_bounded::<MAX_MESSAGE_BYTES, MESSAGE_DECODE_BUDGET, T>(bytes)
 }
 
 /// Encodes a snapshot.
 ///
 /// # Errors
-/// Returns [`CodecError::TooLong`] if the result exceeds [`SNAPSHOT_LIMIT_BYTES`].
+/// Returns [`CodecError::TooLong`] if the result exceeds [`MAX_SNAPSHOT_BYTES`].
 pub fn encode_snapshot<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    encode_within::<SNAPSHOT_LIMIT_BYTES, T>(value)
+    encode_bounded::<MAX_SNAPSHOT_BYTES, T>(value)
 }
 
 /// Decodes a snapshot.
@@ -94,7 +94,7 @@ pub fn encode_snapshot<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// # Errors
 /// Same as [`decode`].
 pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    decode_within::<SNAPSHOT_LIMIT_BYTES, SNAPSHOT_CHARGE_LIMIT, T>(bytes)
+    decode_bounded::<MAX_SNAPSHOT_BYTES, SNAPSHOT_DECODE_BUDGET, T>(bytes)
 }
 
 /// Streams an encoded value of any size to a writer. The encoder makes many small writes, so the writer should be
@@ -102,9 +102,9 @@ pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecErro
 ///
 /// # Errors
 /// Returns [`CodecError::Malformed`] if encoding or writing fails.
-pub fn write<T: Serialize>(value: &T, into: &mut impl io::Write) -> Result<(), CodecError> {
-    let written = bincode::serde::encode_into_std_write(value, into, bincode::config::standard());
-    written.map(drop).map_err(|error| CodecError::Malformed(error.to_string()))
+pub fn write<T: Serialize>(value: &T, writer: &mut impl io::Write) -> Result<(), CodecError> {
+    let result = bincode::serde::encode_into_std_write(value, writer, bincode::config::standard());
+    result.map(drop).map_err(|error| CodecError::Malformed(error.to_string()))
 }
 
 /// Returns the BLAKE3-256 hash of a value's encoding, with no size limit.
@@ -112,33 +112,33 @@ pub fn write<T: Serialize>(value: &T, into: &mut impl io::Write) -> Result<(), C
 /// # Errors
 /// Same as [`write()`].
 pub fn hash<T: Serialize>(value: &T) -> Result<[u8; 32], CodecError> {
-    let mut hashed = io::BufWriter::with_capacity(HASH_BUFFER_BYTES, blake3::Hasher::new());
-    write(value, &mut hashed)?;
-    let hasher = hashed.into_inner().map_err(|error| CodecError::Malformed(error.to_string()))?;
+    let mut writer = io::BufWriter::with_capacity(HASH_BUFFER_BYTES, blake3::Hasher::new());
+    write(value, &mut writer)?;
+    let hasher = writer.into_inner().map_err(|error| CodecError::Malformed(error.to_string()))?;
     Ok(*hasher.finalize().as_bytes())
 }
 
-fn encode_within<const LIMIT: usize, T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+fn encode_bounded<const LIMIT: usize, T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     let mut bytes = Vec::new();
-    append_within::<LIMIT, T>(value, &mut bytes)?;
+    append_bounded::<LIMIT, T>(value, &mut bytes)?;
     Ok(bytes)
 }
 
-fn append_within<const LIMIT: usize, T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
-    let configuration = bincode::config::standard();
-    let have = bincode::serde::encode_into_std_write(value, bytes, configuration)
+fn append_bounded<const LIMIT: usize, T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
+    let config = bincode::config::standard();
+    let len = bincode::serde::encode_into_std_write(value, bytes, config)
         .map_err(|error| CodecError::Malformed(error.to_string()))?;
-    if have > LIMIT { Err(CodecError::TooLong { have, limit: LIMIT }) } else { Ok(()) }
+    if len > LIMIT { Err(CodecError::TooLong { have: len, limit: LIMIT }) } else { Ok(()) }
 }
 
-fn decode_within<const LIMIT: usize, const CHARGE: usize, T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+fn decode_bounded<const LIMIT: usize, const BUDGET: usize, T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     if bytes.len() > LIMIT {
         return Err(CodecError::TooLong { have: bytes.len(), limit: LIMIT });
     }
-    let configuration = bincode::config::standard().with_limit::<CHARGE>();
-    let (value, read) = bincode::serde::decode_from_slice(bytes, configuration)
-        .map_err(|error| CodecError::Malformed(error.to_string()))?;
-    if read < bytes.len() { Err(CodecError::TrailingBytes { extra: bytes.len() - read }) } else { Ok(value) }
+    let config = bincode::config::standard().with_limit::<BUDGET>();
+    let (value, consumed) =
+        bincode::serde::decode_from_slice(bytes, config).map_err(|error| CodecError::Malformed(error.to_string()))?;
+    if consumed < bytes.len() { Err(CodecError::TrailingBytes { extra: bytes.len() - consumed }) } else { Ok(value) }
 }
 
 #[cfg(test)]
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hostile_length_is_refused() {
+    fn malicious_length_prefix_is_rejected() {
         // A string that claims 64 GiB: marker 253 (a u64 follows), then the length.
         let mut frame = vec![253];
         frame.extend_from_slice(&(64u64 << 30).to_le_bytes());
@@ -156,31 +156,31 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_is_that_of_the_encoded_bytes() {
+    fn hash_matches_encoded_bytes() {
         let value: Vec<u32> = (0..100_000).collect();
         assert_eq!(hash(&value).unwrap(), *blake3::hash(&encode(&value).unwrap()).as_bytes());
     }
 
     /// bincode counts a small integer at its full in-memory width, although it encodes as one byte.
     #[test]
-    fn the_largest_value_of_small_integers_can_be_decoded() {
-        let numbers = vec![1u64; LIMIT_BYTES - 8];
+    fn max_size_message_of_small_integers_decodes() {
+        let numbers = vec![1u64; MAX_MESSAGE_BYTES - 8];
         assert_eq!(decode::<Vec<u64>>(&encode(&numbers).unwrap()).unwrap(), numbers);
-        let wide = vec![1u128; LIMIT_BYTES - 8];
+        let wide = vec![1u128; MAX_MESSAGE_BYTES - 8];
         assert_eq!(decode::<Vec<u128>>(&encode(&wide).unwrap()).unwrap(), wide);
     }
 
     #[test]
-    fn left_over_bytes_are_refused() {
+    fn trailing_bytes_are_rejected() {
         let mut frame = encode(&7u32).unwrap();
         frame.push(0);
         assert!(matches!(decode::<u32>(&frame), Err(CodecError::TrailingBytes { extra: 1 })));
     }
 
     #[test]
-    fn a_message_longer_than_a_frame_is_refused_on_both_sides() {
-        let long = vec![1u8; LIMIT_BYTES + 1];
-        assert!(matches!(encode(&long), Err(CodecError::TooLong { .. })));
-        assert!(matches!(decode::<Vec<u8>>(&long), Err(CodecError::TooLong { .. })));
+    fn oversized_message_is_rejected_by_encode_and_decode() {
+        let oversized = vec![1u8; MAX_MESSAGE_BYTES + 1];
+        assert!(matches!(encode(&oversized), Err(CodecError::TooLong { .. })));
+        assert!(matches!(decode::<Vec<u8>>(&oversized), Err(CodecError::TooLong { .. })));
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{Load, LogPosition, MemberId, NodeId};
-pub use crate::protocol::election_cause::Cause;
+pub use crate::protocol::election_cause::ElectionCause;
 use crate::protocol::status::{Leadership, NodeState};
 
 /// A heartbeat, sent to every peer over a dedicated connection (every 20 ms by default).
@@ -47,7 +47,9 @@ pub struct RoundId {
 /// The result of a node's own probe of the suspected coordinator during an election round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Finding {
+#[serde(rename = "Finding")]
+#[schema(as = Finding)]
+pub enum ProbeVerdict {
     /// The coordinator responds.
     Alive,
     /// The coordinator refuses connections, sent no heartbeat within the suspicion timeout, or reports that it is not
@@ -61,7 +63,9 @@ pub enum Finding {
 
 /// A candidate's status in one election round, fixed at the time it responds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
-pub struct Standing {
+#[serde(rename = "Standing")]
+#[schema(as = Standing)]
+pub struct CandidateStatus {
     /// The candidate.
     pub member: MemberId,
     /// The candidate's load, as displayed.
@@ -71,13 +75,15 @@ pub struct Standing {
     /// Active, Recovering or Stopping. Failed nodes do not respond.
     pub state: NodeState,
     /// The result of the candidate's probe of the suspected coordinator in this round.
-    pub finding: Finding,
+    pub finding: ProbeVerdict,
 }
 
 /// The method by which the nominee seeks confirmation from Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Campaign {
+#[serde(rename = "Campaign")]
+#[schema(as = Campaign)]
+pub enum CampaignKind {
     /// All logs are empty: initialize the cluster with the round's candidates as members.
     Initialise,
     /// A quorum confirmed the coordinator's failure: use the leadership transfer path, which voters grant immediately.
@@ -95,13 +101,13 @@ pub enum ElectionMessage {
         /// The leadership that the initiator suspects is vacant, or `None` if no coordinator is known.
         vacancy: Option<Leadership>,
         /// The reason for the election.
-        cause: Cause,
+        cause: ElectionCause,
     },
     /// The response to a `LoadQuery`.
     LoadResponse {
         round: RoundId,
         /// The responder's status, fixed for this round.
-        standing: Standing,
+        standing: CandidateStatus,
         /// The latest leadership known to the responder. If it is newer than the vacancy, the round ends.
         latest: Option<Leadership>,
         /// The voters known to the responder, or empty if its log is empty. Lets a node with a wiped disk detect that
@@ -114,11 +120,11 @@ pub enum ElectionMessage {
         /// The leadership that was found vacant.
         vacancy: Option<Leadership>,
         /// The reason for the election.
-        cause: Cause,
+        cause: ElectionCause,
         /// The status of every candidate in this round.
-        standings: Vec<Standing>,
+        standings: Vec<CandidateStatus>,
         /// The method for seeking Raft confirmation.
-        campaign: Campaign,
+        campaign: CampaignKind,
     },
     /// Accepts a nomination.
     Ok { round: RoundId },
@@ -135,7 +141,7 @@ pub enum ElectionMessage {
         /// The current term and coordinator.
         leadership: Leadership,
         /// The reason for the transfer.
-        cause: Cause,
+        cause: ElectionCause,
     },
 }
 
@@ -150,11 +156,11 @@ pub struct ElectionResult {
     /// or the dead-man switch).
     pub caller: Option<NodeId>,
     /// The reason for the election.
-    pub cause: Cause,
+    pub cause: ElectionCause,
     /// All responding candidates in rank order, with the loads used for ranking.
-    pub standings: Vec<Standing>,
+    pub standings: Vec<CandidateStatus>,
     /// The method by which Raft confirmation was sought.
-    pub campaign: Option<Campaign>,
+    pub campaign: Option<CampaignKind>,
     /// The voters that granted their vote, if known.
     pub votes: Vec<NodeId>,
     /// Total number of voters.
@@ -165,17 +171,17 @@ pub struct ElectionResult {
     pub handed_over_to: Option<NodeId>,
 }
 
-impl Cause {
+impl ElectionCause {
     /// Returns whether the coordinator transferred leadership voluntarily, as opposed to failing.
-    pub const fn is_hand_over(self) -> bool {
+    pub const fn is_leadership_transfer(self) -> bool {
         matches!(
             self,
-            Cause::HandOver
-                | Cause::LessLoaded
-                | Cause::Preferred
-                | Cause::PlannedStop
-                | Cause::DiskStall
-                | Cause::MembershipChange
+            ElectionCause::HandOver
+                | ElectionCause::LessLoaded
+                | ElectionCause::Preferred
+                | ElectionCause::PlannedStop
+                | ElectionCause::DiskStall
+                | ElectionCause::MembershipChange
         )
     }
 }

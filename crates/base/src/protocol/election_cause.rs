@@ -6,7 +6,9 @@ use utoipa::ToSchema;
 /// The reason an election was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Cause {
+#[serde(rename = "Cause")]
+#[schema(as = Cause)]
+pub enum ElectionCause {
     /// The cluster is bootstrapping: all logs are empty.
     FirstStart,
     /// The connection to the coordinator closed, and reconnecting was refused.

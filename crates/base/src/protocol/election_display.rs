@@ -2,33 +2,33 @@
 
 use std::fmt;
 
-use crate::protocol::election::{Campaign, Cause, ElectionResult};
+use crate::protocol::election::{CampaignKind, ElectionCause, ElectionResult};
 use crate::protocol::status::NodeState;
 
-impl fmt::Display for Cause {
+impl fmt::Display for ElectionCause {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
-            Cause::FirstStart => "first start",
-            Cause::ConnectionRefused => "its connection closed and its port refuses",
-            Cause::Silence => "no heartbeat",
-            Cause::RaftSilence => "heartbeats, but nothing from its Raft",
-            Cause::NoCoordinator => "nobody knows a coordinator",
-            Cause::HandOver => "the coordinator handed over",
-            Cause::LessLoaded => "the coordinator handed over to a much less loaded node",
-            Cause::Preferred => "the coordinator handed over to a preferred node",
-            Cause::PlannedStop => "the coordinator was told to stop and handed over",
-            Cause::MembershipChange => "the coordinator is to leave the membership and handed over",
-            Cause::DiskStall => "the coordinator's disk stalled and it handed over",
+            ElectionCause::FirstStart => "first start",
+            ElectionCause::ConnectionRefused => "its connection closed and its port refuses",
+            ElectionCause::Silence => "no heartbeat",
+            ElectionCause::RaftSilence => "heartbeats, but nothing from its Raft",
+            ElectionCause::NoCoordinator => "nobody knows a coordinator",
+            ElectionCause::HandOver => "the coordinator handed over",
+            ElectionCause::LessLoaded => "the coordinator handed over to a much less loaded node",
+            ElectionCause::Preferred => "the coordinator handed over to a preferred node",
+            ElectionCause::PlannedStop => "the coordinator was told to stop and handed over",
+            ElectionCause::MembershipChange => "the coordinator is to leave the membership and handed over",
+            ElectionCause::DiskStall => "the coordinator's disk stalled and it handed over",
         })
     }
 }
 
-impl fmt::Display for Campaign {
+impl fmt::Display for CampaignKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
-            Campaign::Initialise => "initialised the cluster",
-            Campaign::AgreedDeath => "agreed death",
-            Campaign::PreVote => "pre-vote",
+            CampaignKind::Initialise => "initialised the cluster",
+            CampaignKind::AgreedDeath => "agreed death",
+            CampaignKind::PreVote => "pre-vote",
         })
     }
 }
@@ -45,11 +45,11 @@ impl fmt::Display for Campaign {
 impl fmt::Display for ElectionResult {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let winner = self.coordinator.node;
-        let winners_load = self.standings.iter().find(|standing| standing.member.node == winner);
+        let winner_status = self.standings.iter().find(|candidate| candidate.member.node == winner);
         writeln!(formatter, "Election result, term {}", self.coordinator.term)?;
         write!(formatter, "  Coordinator: node {winner}")?;
-        match winners_load {
-            Some(standing) => writeln!(formatter, ", load {}", standing.load)?,
+        match winner_status {
+            Some(candidate) => writeln!(formatter, ", load {}", candidate.load)?,
             None => writeln!(formatter)?,
         }
         match self.caller {
@@ -63,21 +63,21 @@ impl fmt::Display for ElectionResult {
             write!(formatter, "; {campaign}")?;
         }
         if !self.votes.is_empty() {
-            let names: Vec<String> = self.votes.iter().map(ToString::to_string).collect();
-            write!(formatter, "; votes of nodes {} ({} of {})", names.join(", "), self.votes.len(), self.voters)?;
+            let voter_ids: Vec<String> = self.votes.iter().map(ToString::to_string).collect();
+            write!(formatter, "; votes of nodes {} ({} of {})", voter_ids.join(", "), self.votes.len(), self.voters)?;
         }
         let micros = self.took_micros;
         writeln!(formatter, "; took {}.{} ms", micros / 1000, micros / 100 % 10)?;
-        if let Some(heir) = self.handed_over_to {
-            writeln!(formatter, "  Handed over to node {heir}, which was better placed and has caught up")?;
+        if let Some(successor) = self.handed_over_to {
+            writeln!(formatter, "  Handed over to node {successor}, which was better placed and has caught up")?;
         }
         let mut by_load: Vec<_> = self.standings.iter().collect();
-        by_load.sort_by_key(|standing| (standing.load, standing.member.node));
-        for standing in by_load {
-            let node = standing.member.node;
-            write!(formatter, "    node {node:<5} load {:>6}", standing.load.to_string())?;
-            if standing.state != NodeState::Active {
-                write!(formatter, "   {}", standing.state)?;
+        by_load.sort_by_key(|candidate| (candidate.load, candidate.member.node));
+        for candidate in by_load {
+            let node = candidate.member.node;
+            write!(formatter, "    node {node:<5} load {:>6}", candidate.load.to_string())?;
+            if candidate.state != NodeState::Active {
+                write!(formatter, "   {}", candidate.state)?;
             }
             if node == winner {
                 write!(formatter, "   [COORDINATOR]")?;
@@ -92,31 +92,31 @@ impl fmt::Display for ElectionResult {
 mod tests {
     use super::*;
     use crate::id::{Load, LogPosition, MemberId, NodeId, Term};
-    use crate::protocol::election::{Finding, Standing};
+    use crate::protocol::election::{CandidateStatus, ProbeVerdict};
     use crate::protocol::status::Leadership;
 
     #[test]
-    fn the_result_shows_every_load_sorted_with_the_coordinator_marked() {
-        let standing = |node: u16, load: u32, state| Standing {
+    fn result_lists_nodes_by_load_and_marks_coordinator() {
+        let candidate = |node: u16, load: u32, state| CandidateStatus {
             member: MemberId { node: NodeId(node), ..MemberId::default() },
             load: Load::from_hundredths(load),
             last_log: LogPosition::default(),
             state,
-            finding: Finding::Gone,
+            finding: ProbeVerdict::Gone,
         };
         let result = ElectionResult {
             coordinator: Leadership { term: Term(4), node: NodeId(3) },
             vacancy: Some(Leadership { term: Term(3), node: NodeId(2) }),
             caller: Some(NodeId(1)),
-            cause: Cause::Silence,
-            standings: vec![standing(3, 12, NodeState::Active), standing(1, 1250, NodeState::Recovering)],
-            campaign: Some(Campaign::AgreedDeath),
+            cause: ElectionCause::Silence,
+            standings: vec![candidate(3, 12, NodeState::Active), candidate(1, 1250, NodeState::Recovering)],
+            campaign: Some(CampaignKind::AgreedDeath),
             votes: vec![NodeId(1), NodeId(3)],
             voters: 3,
             took_micros: 13_270,
             handed_over_to: None,
         };
-        let handed_over = ElectionResult { handed_over_to: Some(NodeId(1)), ..result.clone() };
+        let transferred = ElectionResult { handed_over_to: Some(NodeId(1)), ..result.clone() };
         let expected = "\
 Election result, term 4
   Coordinator: node 3, load 0.12
@@ -126,6 +126,6 @@ Election result, term 4
 ";
         assert_eq!(result.to_string(), expected);
         let line = "  Handed over to node 1, which was better placed and has caught up\n";
-        assert!(handed_over.to_string().contains(line), "{handed_over}");
+        assert!(transferred.to_string().contains(line), "{transferred}");
     }
 }

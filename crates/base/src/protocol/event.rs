@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{NodeId, Term};
-use crate::protocol::election::{Cause, ElectionResult};
+use crate::protocol::election::{ElectionCause, ElectionResult};
 use crate::protocol::network_faults::{self, LinkFault};
 use crate::protocol::status::{Leadership, NodeState};
-use crate::units::format::count;
+use crate::units::format::pluralize;
 
 /// An event recorded by a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -63,7 +63,7 @@ pub enum EventKind {
         /// The transfer target.
         to: NodeId,
         /// The reason for the transfer.
-        cause: Cause,
+        cause: ElectionCause,
         /// Time from the transfer request until Raft confirmed the target, in microseconds.
         took_micros: u64,
     },
@@ -159,20 +159,25 @@ impl fmt::Display for EventKind {
                 write!(formatter, "still leads in term {}, node {to} did not take over: {why}", coordinator.term)
             }
             EventKind::Recovered { from: Some(from), entries, took_ms } => {
-                write!(formatter, "recovered from node {from}: {} in {took_ms} ms", count(*entries, "entry", "entries"))
+                write!(
+                    formatter,
+                    "recovered from node {from}: {} in {took_ms} ms",
+                    pluralize(*entries, "entry", "entries")
+                )
             }
             EventKind::Recovered { from: None, entries, took_ms } => {
-                write!(formatter, "went on alone: {} in {took_ms} ms", count(*entries, "entry", "entries"))
+                write!(formatter, "went on alone: {} in {took_ms} ms", pluralize(*entries, "entry", "entries"))
             }
-            EventKind::LinkFaults { faults } => formatter.write_str(&network_faults::in_words(faults)),
+            EventKind::LinkFaults { faults } => formatter.write_str(&network_faults::format_faults(faults)),
             EventKind::PeerSilent { peer, for_ms } => {
                 write!(formatter, "node {peer} is silent: no heartbeat for {:.0} s", *for_ms as f64 / 1000.0)
             }
             EventKind::PeerBack { peer } => write!(formatter, "node {peer} is heard again"),
             EventKind::MembersChanged { voters, learners } => {
-                let listed = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-                write!(formatter, "the members have changed: nodes {} vote", listed(voters))?;
-                if learners.is_empty() { Ok(()) } else { write!(formatter, ", {} learn", listed(learners)) }
+                let format_nodes =
+                    |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                write!(formatter, "the members have changed: nodes {} vote", format_nodes(voters))?;
+                if learners.is_empty() { Ok(()) } else { write!(formatter, ", {} learn", format_nodes(learners)) }
             }
             EventKind::Administered { what, from } => write!(formatter, "{what}, by the admin token, from {from}"),
             EventKind::TokenRefused { from } => write!(formatter, "refused a wrong admin token from {from}"),
@@ -186,12 +191,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_declined_hand_over_does_not_read_as_a_lost_election() {
-        let why = "its log is behind".to_owned();
-        let lost = EventKind::CampaignRefused { campaign_term: Term(4), why: why.clone() };
-        assert_eq!(lost.to_string(), "not confirmed after term 4: its log is behind");
+    fn failed_transfer_message_differs_from_lost_election() {
+        let reason = "its log is behind".to_owned();
+        let lost_election = EventKind::CampaignRefused { campaign_term: Term(4), why: reason.clone() };
+        assert_eq!(lost_election.to_string(), "not confirmed after term 4: its log is behind");
         let coordinator = Leadership { term: Term(4), node: NodeId(1) };
-        let declined = EventKind::HandOverRefused { coordinator, to: NodeId(3), why };
-        assert_eq!(declined.to_string(), "still leads in term 4, node 3 did not take over: its log is behind");
+        let failed_transfer = EventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
+        assert_eq!(failed_transfer.to_string(), "still leads in term 4, node 3 did not take over: its log is behind");
     }
 }

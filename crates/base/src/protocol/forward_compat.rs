@@ -6,35 +6,36 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 /// Deserializes a value, returning `None` if it is unrecognized.
-pub fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Option<T>, D::Error> {
-    Ok(serde_json::from_value(Value::deserialize(from)?).ok())
+pub fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(deserializer: D) -> Result<Option<T>, D::Error> {
+    Ok(serde_json::from_value(Value::deserialize(deserializer)?).ok())
 }
 
 /// Deserializes a list, skipping unrecognized items.
-pub fn known_items<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Vec<T>, D::Error> {
-    let items = Vec::<Value>::deserialize(from)?;
+pub fn known_items<'de, D: Deserializer<'de>, T: DeserializeOwned>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    let items = Vec::<Value>::deserialize(deserializer)?;
     Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::election_cause::Cause;
+    use crate::protocol::election_cause::ElectionCause;
     use crate::protocol::network_faults::LinkFault;
 
     #[test]
-    fn unknown_values_in_an_answer_are_skipped() {
+    fn unknown_values_are_skipped() {
         #[derive(Deserialize)]
-        struct Answer {
+        #[serde(rename = "Answer")]
+        struct Response {
             #[serde(deserialize_with = "if_known")]
-            cause: Option<Cause>,
+            cause: Option<ElectionCause>,
             #[serde(deserialize_with = "known_items")]
             faults: Vec<LinkFault>,
         }
-        let read = |text: &str| serde_json::from_str::<Answer>(text).unwrap();
-        let known = read(r#"{"cause": "silence", "faults": [{"peer": 2}]}"#);
-        assert_eq!((known.cause, known.faults.len()), (Some(Cause::Silence), 1));
-        let later = read(r#"{"cause": "full_moon", "faults": [{"peer": 2, "is_haunted": true}, {"peer": 3}]}"#);
-        assert_eq!((later.cause, later.faults.len()), (None, 1));
+        let parse = |text: &str| serde_json::from_str::<Response>(text).unwrap();
+        let current = parse(r#"{"cause": "silence", "faults": [{"peer": 2}]}"#);
+        assert_eq!((current.cause, current.faults.len()), (Some(ElectionCause::Silence), 1));
+        let newer = parse(r#"{"cause": "full_moon", "faults": [{"peer": 2, "is_haunted": true}, {"peer": 3}]}"#);
+        assert_eq!((newer.cause, newer.faults.len()), (None, 1));
     }
 }

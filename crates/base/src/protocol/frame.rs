@@ -1,8 +1,8 @@
 //! Framing for node-to-node connections, inside TLS.
 //!
 //! Each side first sends the six-byte [`preamble`], followed by frames. A frame is a big-endian `u32` length (at most
-//! [`LIMIT_BYTES`](crate::protocol::codec::LIMIT_BYTES)) and a payload encoded with [`codec`](crate::protocol::codec).
-//! The dialer's first frame is a [`Hello`], the listener's first frame is a [`Welcome`], and all later frames are
+//! [`MAX_MESSAGE_BYTES`](crate::protocol::codec::MAX_MESSAGE_BYTES)) and a payload encoded with [`codec`](crate::protocol::codec).
+//! The dialer's first frame is a [`Hello`], the listener's first frame is a [`HelloResponse`], and all later frames are
 //! [`NodeFrame`]s.
 
 use std::fmt;
@@ -12,12 +12,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 use crate::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
-use crate::protocol::blobs::{KeptRequest, KeptResponse};
-use crate::protocol::cluster_version::Level;
+use crate::protocol::blobs::{BlobRequest, BlobResponse};
+use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election::{ElectionMessage, Heartbeat};
-use crate::protocol::membership::Introduction;
+use crate::protocol::membership::NodeInfo;
 use crate::protocol::state_sync::{StateSync, StateSyncResponse};
-use crate::protocol::status::OldCopy;
+use crate::protocol::status::StaleData;
 
 /// The first four bytes of every connection, in both directions.
 pub const MAGIC: [u8; 4] = *b"ICNP";
@@ -25,23 +25,23 @@ pub const MAGIC: [u8; 4] = *b"ICNP";
 /// Size of the preamble in bytes.
 pub const PREAMBLE_BYTES: usize = 6;
 
-/// Maximum size of a [`Hello`] or [`Welcome`], enough for two long hostnames. Bounds the memory that an unknown peer
+/// Maximum size of a [`Hello`] or [`HelloResponse`], enough for two long hostnames. Bounds the memory that an unknown peer
 /// can make a node buffer.
-pub const HELLO_LIMIT_BYTES: usize = 1024;
+pub const MAX_HANDSHAKE_BYTES: usize = 1024;
 
 /// Minimum supported bandwidth between nodes, in bytes per second.
-const SLOWEST_LINK: usize = 128 << 10;
+const MIN_BANDWIDTH_BYTES_PER_SEC: usize = 128 << 10;
 
 /// Returns the time needed to transfer `bytes` at the minimum supported bandwidth.
-pub const fn time_on_the_way(bytes: usize) -> Duration {
-    Duration::from_millis((bytes * 1000 / SLOWEST_LINK) as u64)
+pub const fn max_transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis((bytes * 1000 / MIN_BANDWIDTH_BYTES_PER_SEC) as u64)
 }
 
 /// Encodes the connection preamble for a cluster version.
-pub fn preamble(level: Level) -> [u8; PREAMBLE_BYTES] {
+pub fn preamble(version: ClusterVersion) -> [u8; PREAMBLE_BYTES] {
     let mut bytes = [0; PREAMBLE_BYTES];
     bytes[..4].copy_from_slice(&MAGIC);
-    bytes[4..].copy_from_slice(&level.0.to_be_bytes());
+    bytes[4..].copy_from_slice(&version.0.to_be_bytes());
     bytes
 }
 
@@ -52,7 +52,7 @@ pub fn preamble(level: Level) -> [u8; PREAMBLE_BYTES] {
      is this the HTTP port, or an HTTP request to the node port?",
     .found.escape_ascii()
 )]
-pub struct ForeignProtocol {
+pub struct UnknownProtocolError {
     /// The first four bytes.
     pub found: [u8; 4],
 }
@@ -60,23 +60,27 @@ pub struct ForeignProtocol {
 /// Parses a preamble and returns its cluster version.
 ///
 /// # Errors
-/// Returns [`ForeignProtocol`] if the magic bytes do not match.
-pub fn level_of(bytes: [u8; PREAMBLE_BYTES]) -> Result<Level, ForeignProtocol> {
+/// Returns [`UnknownProtocolError`] if the magic bytes do not match.
+pub fn parse_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<ClusterVersion, UnknownProtocolError> {
     let [a, b, c, d, high, low] = bytes;
     let found = [a, b, c, d];
-    if found == MAGIC { Ok(Level(u16::from_be_bytes([high, low]))) } else { Err(ForeignProtocol { found }) }
+    if found == MAGIC {
+        Ok(ClusterVersion(u16::from_be_bytes([high, low])))
+    } else {
+        Err(UnknownProtocolError { found })
+    }
 }
 
 /// Two nodes cannot communicate because one runs a binary that is too old for the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum OtherLevel {
+pub enum VersionMismatchError {
     /// This node's binary is too old.
     #[error(
         "the cluster works like {cluster}, and this program is older: install the release that the other nodes have"
     )]
     TooOldHere {
         /// The cluster version.
-        cluster: Level,
+        cluster: ClusterVersion,
     },
     /// The peer's binary is too old.
     #[error(
@@ -84,19 +88,20 @@ pub enum OtherLevel {
     )]
     TooOldThere {
         /// The cluster version.
-        cluster: Level,
+        cluster: ClusterVersion,
     },
 }
 
 /// The kind of traffic on a connection. Each kind uses a separate connection to avoid head-of-line blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Purpose {
+#[serde(rename = "Purpose")]
+pub enum ConnectionKind {
     /// A one-way heartbeat stream. Its closure signals that the sender is down.
     Heartbeat,
     /// Election messages and state sync.
     Control,
     /// Raft requests and responses.
-    Raft(Lane),
+    Raft(RaftLane),
     /// Handshake only. The leader uses it to identify the node at an address before adding that node as a member.
     Admission,
     /// Blob replication requests.
@@ -105,37 +110,43 @@ pub enum Purpose {
     Pieces,
 }
 
-impl Purpose {
+impl ConnectionKind {
     /// Returns whether the connection is established ahead of use. Elections and a new leader's first append cannot
     /// afford a handshake.
-    pub const fn is_kept_open(self) -> bool {
+    pub const fn is_preconnected(self) -> bool {
         match self {
-            Purpose::Heartbeat | Purpose::Control | Purpose::Raft(Lane::Vote | Lane::Append | Lane::Lease) => true,
-            Purpose::Raft(Lane::Snapshot | Lane::Write) | Purpose::Admission | Purpose::Kept | Purpose::Pieces => false,
+            ConnectionKind::Heartbeat
+            | ConnectionKind::Control
+            | ConnectionKind::Raft(RaftLane::Vote | RaftLane::Append | RaftLane::Lease) => true,
+            ConnectionKind::Raft(RaftLane::Snapshot | RaftLane::Write)
+            | ConnectionKind::Admission
+            | ConnectionKind::Kept
+            | ConnectionKind::Pieces => false,
         }
     }
 }
 
-impl fmt::Display for Purpose {
+impl fmt::Display for ConnectionKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Purpose::Heartbeat => "heartbeat",
-            Purpose::Control => "control",
-            Purpose::Admission => "admission",
-            Purpose::Kept => "kept",
-            Purpose::Pieces => "pieces",
-            Purpose::Raft(Lane::Vote) => "raft vote",
-            Purpose::Raft(Lane::Append) => "raft append",
-            Purpose::Raft(Lane::Lease) => "raft lease",
-            Purpose::Raft(Lane::Snapshot) => "raft snapshot",
-            Purpose::Raft(Lane::Write) => "raft write",
+            ConnectionKind::Heartbeat => "heartbeat",
+            ConnectionKind::Control => "control",
+            ConnectionKind::Admission => "admission",
+            ConnectionKind::Kept => "kept",
+            ConnectionKind::Pieces => "pieces",
+            ConnectionKind::Raft(RaftLane::Vote) => "raft vote",
+            ConnectionKind::Raft(RaftLane::Append) => "raft append",
+            ConnectionKind::Raft(RaftLane::Lease) => "raft lease",
+            ConnectionKind::Raft(RaftLane::Snapshot) => "raft snapshot",
+            ConnectionKind::Raft(RaftLane::Write) => "raft write",
         })
     }
 }
 
 /// One of the Raft connections to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Lane {
+#[serde(rename = "Lane")]
+pub enum RaftLane {
     /// Votes, pre-votes and leadership transfer.
     Vote,
     /// Log entries.
@@ -148,9 +159,10 @@ pub enum Lane {
     Write,
 }
 
-impl Lane {
+impl RaftLane {
     /// All lanes.
-    pub const ALL: [Lane; 5] = [Lane::Vote, Lane::Append, Lane::Lease, Lane::Snapshot, Lane::Write];
+    pub const ALL: [RaftLane; 5] =
+        [RaftLane::Vote, RaftLane::Append, RaftLane::Lease, RaftLane::Snapshot, RaftLane::Write];
 }
 
 /// The dialer's handshake frame.
@@ -162,7 +174,7 @@ pub struct Hello {
     pub to: NodeId,
     /// The expected incarnation of that node, or `None` if the dialer has no membership yet.
     pub incarnation: Option<Incarnation>,
-    pub purpose: Purpose,
+    pub purpose: ConnectionKind,
     /// The latest term known to the dialer.
     pub term: Term,
     /// The dialer's last log position.
@@ -171,16 +183,18 @@ pub struct Hello {
 
 /// The listener's handshake frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Welcome {
+#[serde(rename = "Welcome")]
+pub enum HelloResponse {
     /// The connection is established.
-    Accepted(Introduction),
+    Accepted(NodeInfo),
     /// The connection is rejected and will be closed.
-    Refused(Refusal),
+    Refused(HandshakeRejection),
 }
 
 /// The reason a node rejected a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
-pub enum Refusal {
+#[serde(rename = "Refusal")]
+pub enum HandshakeRejection {
     /// The dialer has the listener's ID: the node dialed itself, or two processes share an ID.
     #[error(
         "node {node} was called by a node with the same id: stop the one that should not be; each node has an id and an address of its \
@@ -215,7 +229,7 @@ pub enum Refusal {
     },
     /// The node has stale data: its directory was rolled back, losing votes and entries that it had acknowledged. The
     /// leader notifies the node, which then rejects its own incoming connections with this reason.
-    #[error("{}", OldCopy { has: *.has, had: *.had }.advice(.caller.node, "ADDRESS"))]
+    #[error("{}", StaleData { has: *.has, had: *.had }.recovery_message(.caller.node, "ADDRESS"))]
     OldCopy {
         /// The node with stale data.
         caller: MemberId,
@@ -258,11 +272,11 @@ pub enum Refusal {
 /// A frame sent after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeFrame {
-    /// Sent on [`Purpose::Heartbeat`] connections.
+    /// Sent on [`ConnectionKind::Heartbeat`] connections.
     Heartbeat(Heartbeat),
-    /// Sent on [`Purpose::Control`] connections. Has no response frame: replies are separate election messages.
+    /// Sent on [`ConnectionKind::Control`] connections. Has no response frame: replies are separate election messages.
     Election(ElectionMessage),
-    /// Sent on [`Purpose::Control`] connections.
+    /// Sent on [`ConnectionKind::Control`] connections.
     StateSync {
         /// Correlation ID.
         id: u64,
@@ -274,83 +288,83 @@ pub enum NodeFrame {
         id: u64,
         response: StateSyncResponse,
     },
-    /// Sent on [`Purpose::Raft`] connections.
+    /// Sent on [`ConnectionKind::Raft`] connections.
     Raft {
         /// Correlation ID.
         id: u64,
         /// The request, decoded by the Raft adapter.
-        request: Opaque,
+        request: OpaqueBytes,
     },
     /// The response to [`NodeFrame::Raft`].
     RaftResponse {
         /// The request's correlation ID.
         id: u64,
         /// The response, decoded by the Raft adapter.
-        response: Opaque,
+        response: OpaqueBytes,
     },
-    /// A membership change for the leader. Sent on [`Purpose::Control`] connections.
+    /// A membership change for the leader. Sent on [`ConnectionKind::Control`] connections.
     Change {
         /// Correlation ID.
         id: u64,
         /// The request, as JSON.
-        request: Opaque,
+        request: OpaqueBytes,
     },
     /// The response to [`NodeFrame::Change`].
     ChangeResponse {
         /// The request's correlation ID.
         id: u64,
         /// The response, as JSON.
-        response: Opaque,
+        response: OpaqueBytes,
     },
-    /// A blob request. Sent on [`Purpose::Kept`] and [`Purpose::Pieces`] connections.
+    /// A blob request. Sent on [`ConnectionKind::Kept`] and [`ConnectionKind::Pieces`] connections.
     Kept {
         /// Correlation ID.
         id: u64,
-        request: KeptRequest,
+        request: BlobRequest,
     },
     /// The response to [`NodeFrame::Kept`].
     KeptResponse {
         /// The request's correlation ID.
         id: u64,
-        response: KeptResponse,
+        response: BlobResponse,
     },
 }
 
 /// A payload that this module forwards without decoding.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Opaque(pub Vec<u8>);
+pub struct OpaqueBytes(pub Vec<u8>);
 
-impl fmt::Debug for Opaque {
+impl fmt::Debug for OpaqueBytes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} bytes", self.0.len())
     }
 }
 
-impl Serialize for Opaque {
+impl Serialize for OpaqueBytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Opaque {
+impl<'de> Deserialize<'de> for OpaqueBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Bytes;
-        impl serde::de::Visitor<'_> for Bytes {
-            type Value = Opaque;
+        struct BytesVisitor;
+        impl serde::de::Visitor<'_> for BytesVisitor {
+            type Value = OpaqueBytes;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("bytes")
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Opaque, E> {
-                Ok(Opaque(bytes.to_vec()))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<OpaqueBytes, E> {
+                Ok(OpaqueBytes(bytes.to_vec()))
             }
 
-            fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<Opaque, E> {
-                Ok(Opaque(bytes))
+            fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<OpaqueBytes, E> {
+                Ok(OpaqueBytes(bytes))
             }
         }
-        deserializer.deserialize_byte_buf(Bytes)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 }
 
@@ -360,15 +374,15 @@ mod tests {
     use crate::protocol::codec;
 
     #[test]
-    fn the_error_for_a_foreign_protocol_quotes_its_first_bytes() {
-        assert_eq!(level_of(preamble(Level(9))), Ok(Level(9)));
-        let error = level_of(*b"GET / ").unwrap_err();
+    fn unknown_protocol_error_quotes_first_bytes() {
+        assert_eq!(parse_preamble(preamble(ClusterVersion(9))), Ok(ClusterVersion(9)));
+        let error = parse_preamble(*b"GET / ").unwrap_err();
         assert!(error.to_string().contains("\"GET \""), "{error}");
     }
 
     #[test]
     fn opaque_bytes_are_encoded_without_overhead() {
-        let frame = NodeFrame::Raft { id: 1, request: Opaque(vec![200; 1000]) };
+        let frame = NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![200; 1000]) };
         let bytes = codec::encode(&frame).unwrap();
         assert!(bytes.len() < 1010, "{}", bytes.len());
         assert_eq!(codec::decode::<NodeFrame>(&bytes).unwrap(), frame);

@@ -7,52 +7,53 @@ use utoipa::ToSchema;
 use crate::id::{ImageId, NodeId, UserId};
 use crate::protocol::address::Address;
 pub use crate::protocol::blobs::FileHash;
-use crate::protocol::blobs::KeptOffer;
+use crate::protocol::blobs::OfferBlob;
 use crate::protocol::forward_compat::if_known;
-pub use crate::protocol::ledger_error::LetterState;
+pub use crate::protocol::ledger_error::InboxItemState;
 use crate::protocol::rights::WrapTerms;
-use crate::protocol::user::{Date, Signed, User};
+use crate::protocol::user::{SignatureInfo, UnixMillis, User};
 
 /// Retention period of an inbox item, open or resolved, in milliseconds: 30 days.
-pub const KEPT_MS: u64 = 30 * 24 * 3_600_000;
+pub const INBOX_ITEM_TTL_MS: u64 = 30 * 24 * 3_600_000;
 
 /// Maximum open requests from one user to one owner.
-pub const OPEN_REQUESTS: usize = 16;
+pub const MAX_OPEN_REQUESTS: usize = 16;
 
 /// Maximum open offers from one owner to one recipient.
-pub const OPEN_OFFERS: usize = 1_000;
+pub const MAX_OPEN_OFFERS: usize = 1_000;
 
 /// Maximum number of inbox items per response.
-pub const LETTERS_LIMIT: usize = 200;
+pub const MAX_INBOX_PAGE_SIZE: usize = 200;
 
-/// How long a user is considered online after [`LetterAction::Appear`], in milliseconds. The client renews its presence
+/// How long a user is considered online after [`InboxAction::Appear`], in milliseconds. The client renews its presence
 /// after a third of this time.
-pub const PRESENT_MS: u64 = 180_000;
+pub const PRESENCE_TTL_MS: u64 = 180_000;
 
 /// How long a client waits for peers on one relay connection before reconnecting, in milliseconds. An idle connection
 /// may be dropped silently by the network.
-pub const WAITING_MS: u64 = 60_000;
+pub const RELAY_WAIT_TIMEOUT_MS: u64 = 60_000;
 
 /// Maximum number of addresses in a [`Presence`].
-pub const MOST_ADDRESSES: usize = 8;
+pub const MAX_PRESENCE_ADDRESSES: usize = 8;
 
 /// An inbox table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LetterCommand {
+#[serde(rename = "LetterCommand")]
+pub struct InboxCommand {
     /// The node that received the request.
     pub node: NodeId,
     /// The user's signature metadata.
-    pub signed: Signed,
-    pub action: LetterAction,
+    pub signed: SignatureInfo,
+    pub action: InboxAction,
 }
 
-impl LetterCommand {
+impl InboxCommand {
     /// Estimates the size of the variable-length fields, in bytes.
     pub fn size_bytes(&self) -> usize {
         match &self.action {
-            LetterAction::Write(letter) => letter.size_bytes(),
-            LetterAction::OfferKept { letter, kept, .. } => letter.size_bytes() + 512 + kept.key.len(),
-            LetterAction::Appear(presence) => {
+            InboxAction::Write(item) => item.size_bytes(),
+            InboxAction::OfferKept { letter, kept, .. } => letter.size_bytes() + 512 + kept.key.len(),
+            InboxAction::Appear(presence) => {
                 presence.addresses.iter().map(|address| address.to_string().len() + 16).sum()
             }
             _ => 0,
@@ -62,9 +63,10 @@ impl LetterCommand {
 
 /// An inbox operation. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LetterAction {
+#[serde(rename = "LetterAction")]
+pub enum InboxAction {
     /// Creates an inbox item.
-    Write(NewLetter),
+    Write(NewInboxItem),
     /// The owner approves a request for views.
     Approve {
         /// The item number.
@@ -82,12 +84,12 @@ pub enum LetterAction {
         /// The item number.
         number: u64,
     },
-    /// Publishes the caller's addresses for the next [`PRESENT_MS`]. An empty [`Presence`] marks the caller as offline.
+    /// Publishes the caller's addresses for the next [`PRESENCE_TTL_MS`]. An empty [`Presence`] marks the caller as offline.
     Appear(Presence),
     /// Creates an offer backed by a blob stored in the cluster.
     OfferKept {
-        letter: NewLetter,
-        kept: KeptOffer,
+        letter: NewInboxItem,
+        kept: OfferBlob,
         /// The per-user blob quota configured on the receiving node.
         most_bytes: u64,
     },
@@ -95,7 +97,8 @@ pub enum LetterAction {
 
 /// An inbox item that has not been assigned a number yet. Created only by a node that has decrypted the image's wrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewLetter {
+#[serde(rename = "NewLetter")]
+pub struct NewInboxItem {
     /// The recipient.
     pub to: UserId,
     pub image: ImageId,
@@ -104,10 +107,10 @@ pub struct NewLetter {
     /// The original's file name, encrypted to the recipient because the log is replicated to every node.
     pub name: Vec<u8>,
     /// The item kind: request or offer.
-    pub matter: Matter,
+    pub matter: InboxItemKind,
 }
 
-impl NewLetter {
+impl NewInboxItem {
     fn size_bytes(&self) -> usize {
         self.name.len() + 48 * self.terms.rights.len()
     }
@@ -116,7 +119,9 @@ impl NewLetter {
 /// The kind of an inbox item: a request or an offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Matter {
+#[serde(rename = "Matter")]
+#[schema(as = Matter)]
+pub enum InboxItemKind {
     /// The sender requests views from the image's owner.
     Request {
         /// Number of views requested.
@@ -144,22 +149,24 @@ pub struct Presence {
 
 impl Presence {
     /// Returns whether the user has neither a direct address nor a relay.
-    pub fn is_nowhere(&self) -> bool {
+    pub fn is_offline(&self) -> bool {
         self.addresses.is_empty() && self.node.is_none()
     }
 }
 
 /// The result of an inbox command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LetterDone {
+#[serde(rename = "LetterDone")]
+pub struct InboxOutcome {
     /// The affected item's number and state, or `None` if the command did not involve an item.
-    pub letter: Option<(u64, LetterState)>,
+    pub letter: Option<(u64, InboxItemState)>,
 }
 
 /// Signed request body of `POST /api/v1/letters`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum LetterRequest {
+#[schema(as = LetterRequest)]
+pub enum InboxRequest {
     /// Request views from the owner of an encrypted image.
     Request {
         /// The image's complete header, base64-encoded.
@@ -179,7 +186,7 @@ pub enum LetterRequest {
         hash: FileHash,
         /// The blob stored in the cluster. If omitted, the image can only be fetched from your machine.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        kept: Option<KeptOffer>,
+        kept: Option<OfferBlob>,
     },
     /// Approve a request for views of your image.
     Approve {
@@ -205,29 +212,33 @@ pub enum LetterRequest {
 
 /// Response body of `POST /api/v1/letters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LetterAnswer {
+#[schema(as = LetterAnswer)]
+pub struct InboxResponse {
     /// Commit index of the operation.
     pub commit: u64,
     /// The inbox item number. Null if the operation did not involve an item.
     pub number: Option<u64>,
     /// The item's resulting state.
-    pub state: Option<LetterState>,
+    pub state: Option<InboxItemState>,
 }
 
 /// Response body of the signed `GET /api/v1/letters`: the inbox items that you sent and received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Letters {
+#[schema(as = Letters)]
+pub struct InboxPage {
     /// Commit index at which the items were read.
     pub commit: u64,
     /// The inbox items, oldest first.
-    pub letters: Vec<Letter>,
+    pub letters: Vec<InboxItem>,
     /// Whether more items exist. To get the next page, pass the last number as `after=`.
     pub more: bool,
 }
 
 /// An inbox item, as seen by its sender or recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Letter {
+#[serde(rename = "Letter")]
+#[schema(as = Letter)]
+pub struct InboxItem {
     /// The item number. Numbers are never reused.
     pub number: u64,
     /// The sender.
@@ -237,13 +248,13 @@ pub struct Letter {
     /// The image.
     pub image: ImageId,
     /// Creation time.
-    pub at: Date,
+    pub at: UnixMillis,
     /// Expiry time.
-    pub until: Date,
+    pub until: UnixMillis,
     /// The item kind: request or offer.
-    pub matter: Matter,
+    pub matter: InboxItemKind,
     /// The item's current state.
-    pub state: LetterState,
+    pub state: InboxItemState,
     /// The original's file name, encrypted to the recipient and base64-encoded.
     pub name: String,
     /// For an offer, the recipient's remaining views.
@@ -253,14 +264,14 @@ pub struct Letter {
     pub presence: Option<Presence>,
     /// For an offer, the blob stored in the cluster.
     #[serde(default, deserialize_with = "if_known", skip_serializing_if = "Option::is_none")]
-    pub kept: Option<KeptOffer>,
+    pub kept: Option<OfferBlob>,
 }
 
 /// HTTP routes for the inbox and the relay, shared by the client and the server.
 pub mod route {
-    /// `GET` lists the caller's inbox as an [`Letters`](super::Letters). `POST` takes an
-    /// [`LetterRequest`](super::LetterRequest).
-    pub const LETTERS: &str = "/api/v1/letters";
+    /// `GET` lists the caller's inbox as an [`InboxPage`](super::InboxPage). `POST` takes an
+    /// [`InboxRequest`](super::InboxRequest).
+    pub const INBOX: &str = "/api/v1/letters";
     /// `GET` (signed): upgrades the connection to a relay to another user.
-    pub const JOINT: &str = "/api/v1/joint";
+    pub const RELAY: &str = "/api/v1/joint";
 }

@@ -17,29 +17,29 @@ use thiserror::Error;
 
 use crate::protocol::address::Address;
 use crate::protocol::codec;
-use crate::protocol::user::{Date, check_name};
+use crate::protocol::user::{UnixMillis, check_name};
 
 /// The prefix of every invitation code.
-pub const BEGINNING: &str = "imagecloud";
+pub const CODE_PREFIX: &str = "imagecloud";
 
 /// Maximum number of addresses in a code. The client discovers the remaining nodes after joining.
-const MOST_NODES: usize = 6;
+const MAX_NODES: usize = 6;
 
 /// Length of an invitation secret, in bytes.
 pub const SECRET_BYTES: usize = 24;
 
 /// Header length: a two-byte payload length and the checksum.
-const HEAD_BYTES: usize = 2 + CHECKSUM_BYTES;
+const HEADER_BYTES: usize = 2 + CHECKSUM_BYTES;
 const CHECKSUM_BYTES: usize = 4;
 
 /// An invitation for one user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InvitationLine {
+pub struct InvitationCode {
     /// The only user name that this invitation can register.
     pub name: String,
     pub secret: [u8; SECRET_BYTES],
     /// Expiry time.
-    pub until: Date,
+    pub until: UnixMillis,
     /// Fingerprint of the CA that signs the node certificates.
     pub authority: Fingerprint,
     /// The nodes' TLS addresses, in order of preference.
@@ -51,115 +51,116 @@ pub struct InvitationLine {
 pub struct Fingerprint([u8; 16]);
 
 impl Fingerprint {
-    pub fn of(certificate: &CertificateDer<'_>) -> Fingerprint {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Fingerprint {
         Fingerprint(*blake3::hash(certificate).as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 }
 
 /// Encodes an invitation secret in the form presented to a node.
-pub fn secret_text(secret: &[u8; SECRET_BYTES]) -> String {
+pub fn encode_secret(secret: &[u8; SECRET_BYTES]) -> String {
     BASE64_STANDARD.encode(secret)
 }
 
 /// The payload formats. Append new variants at the end.
 #[derive(Serialize, Deserialize)]
-enum Content {
-    First(InvitationLine),
+enum VersionedPayload {
+    First(InvitationCode),
 }
 
 /// An error parsing an invitation code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum NoInvitation {
-    #[error("there is no invitation in it: one begins with \"{BEGINNING}\"; copy the whole line that you got")]
+pub enum ParseInvitationError {
+    #[error("there is no invitation in it: one begins with \"{CODE_PREFIX}\"; copy the whole line that you got")]
     Missing,
     #[error(
-        "a part of the invitation is missing, or was changed on the way: copy the whole line once more, from \"{BEGINNING}\" to its end"
+        "a part of the invitation is missing, or was changed on the way: copy the whole line once more, from \"{CODE_PREFIX}\" to its end"
     )]
     Incomplete,
     #[error("the invitation was made by a later release: install that one here, then try again")]
     Newer,
 }
 
-impl fmt::Display for InvitationLine {
+impl fmt::Display for InvitationCode {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes = self.nodes.iter().take(MOST_NODES).cloned().collect();
-        let content =
-            codec::encode(&Content::First(InvitationLine { nodes, ..self.clone() })).map_err(|_| fmt::Error)?;
-        let length = u16::try_from(content.len()).map_err(|_| fmt::Error)?;
-        let bytes = [&length.to_be_bytes()[..], &checksum(&content), &content].concat();
-        write!(formatter, "{BEGINNING}{}", BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
+        let nodes = self.nodes.iter().take(MAX_NODES).cloned().collect();
+        let payload = codec::encode(&VersionedPayload::First(InvitationCode { nodes, ..self.clone() }))
+            .map_err(|_| fmt::Error)?;
+        let length = u16::try_from(payload.len()).map_err(|_| fmt::Error)?;
+        let bytes = [&length.to_be_bytes()[..], &checksum(&payload), &payload].concat();
+        write!(formatter, "{CODE_PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
     }
 }
 
-impl FromStr for InvitationLine {
-    type Err = NoInvitation;
+impl FromStr for InvitationCode {
+    type Err = ParseInvitationError;
 
     /// Extracts an invitation code from `text`, ignoring surrounding text and line breaks.
-    fn from_str(text: &str) -> Result<Self, NoInvitation> {
+    fn from_str(text: &str) -> Result<Self, ParseInvitationError> {
         // Strip line breaks, email quote markers and invisible characters. The length prefix determines where the code
         // ends.
-        let text: String =
-            text.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_uppercase()).collect();
-        let beginning = BEGINNING.to_ascii_uppercase();
-        let mut found = Err(NoInvitation::Missing);
+        let text: String = text.chars().filter(char::is_ascii_alphanumeric).map(|ch| ch.to_ascii_uppercase()).collect();
+        let prefix = CODE_PREFIX.to_ascii_uppercase();
+        let mut result = Err(ParseInvitationError::Missing);
         // The prefix may also occur in the surrounding text, so try every match.
-        for (place, _) in text.match_indices(&beginning) {
-            found = decode(&text[place + beginning.len()..]);
-            if found.is_ok() {
+        for (offset, _) in text.match_indices(&prefix) {
+            result = decode(&text[offset + prefix.len()..]);
+            if result.is_ok() {
                 break;
             }
         }
-        found
+        result
     }
 }
 
 /// Decodes the payload at the start of `digits`, ignoring any trailing characters.
-fn decode(digits: &str) -> Result<InvitationLine, NoInvitation> {
-    let bytes = |count: usize| BASE32_NOPAD.decode(digits.as_bytes().get(..(count * 8).div_ceil(5))?).ok();
+fn decode(digits: &str) -> Result<InvitationCode, ParseInvitationError> {
+    let decode_prefix = |count: usize| BASE32_NOPAD.decode(digits.as_bytes().get(..(count * 8).div_ceil(5))?).ok();
     // Eight base32 digits encode exactly five bytes.
-    let [high, low, ..] = bytes(5).ok_or(NoInvitation::Incomplete)?[..] else { return Err(NoInvitation::Incomplete) };
+    let [high, low, ..] = decode_prefix(5).ok_or(ParseInvitationError::Incomplete)?[..] else {
+        return Err(ParseInvitationError::Incomplete);
+    };
     let length = usize::from(u16::from_be_bytes([high, low]));
-    let whole = bytes(HEAD_BYTES + length).ok_or(NoInvitation::Incomplete)?;
-    let (head, content) = whole.split_at(HEAD_BYTES);
-    if head[2..] != checksum(content) {
-        return Err(NoInvitation::Incomplete);
+    let decoded = decode_prefix(HEADER_BYTES + length).ok_or(ParseInvitationError::Incomplete)?;
+    let (header, payload) = decoded.split_at(HEADER_BYTES);
+    if header[2..] != checksum(payload) {
+        return Err(ParseInvitationError::Incomplete);
     }
-    let Content::First(line) = codec::decode(content).map_err(|_| NoInvitation::Newer)?;
+    let VersionedPayload::First(code) = codec::decode(payload).map_err(|_| ParseInvitationError::Newer)?;
     // Codes are untrusted input and the name is printed to the terminal, so validate it.
-    if check_name(&line.name).is_err() { Err(NoInvitation::Incomplete) } else { Ok(line) }
+    if check_name(&code.name).is_err() { Err(ParseInvitationError::Incomplete) } else { Ok(code) }
 }
 
-fn checksum(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    *blake3::hash(content).as_bytes().first_chunk().expect("a hash has 32 bytes")
+fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    *blake3::hash(payload).as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn line() -> InvitationLine {
-        InvitationLine {
+    fn sample_code() -> InvitationCode {
+        InvitationCode {
             name: "bob".to_owned(),
             secret: [251; SECRET_BYTES],
-            until: Date(1_790_000_000_000),
-            authority: Fingerprint::of(&CertificateDer::from(vec![7; 400])),
+            until: UnixMillis(1_790_000_000_000),
+            authority: Fingerprint::from_certificate(&CertificateDer::from(vec![7; 400])),
             nodes: (8001..=8003).map(|port| format!("192.168.1.10:{port}").parse().unwrap()).collect(),
         }
     }
 
     #[test]
-    fn a_line_is_one_short_word_of_letters_and_digits() {
-        let text = line().to_string();
-        assert!(text.starts_with(BEGINNING) && text.len() < 150, "{text}");
+    fn code_is_short_and_alphanumeric() {
+        let text = sample_code().to_string();
+        assert!(text.starts_with(CODE_PREFIX) && text.len() < 150, "{text}");
         assert!(text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit()), "{text}");
-        assert_eq!(text.parse(), Ok(line()));
+        assert_eq!(text.parse(), Ok(sample_code()));
     }
 
     #[test]
-    fn a_line_is_found_however_it_was_sent() {
-        let text = line().to_string();
+    fn code_is_extracted_from_surrounding_text() {
+        let text = sample_code().to_string();
         let (first, rest) = text.split_at(76);
-        for sent in [
+        for message in [
             format!("\"{text}\"\r\n"),
             format!("Hi Bob, join my Image Cloud with this: {text}. See you, Alice"),
             format!("> {first}\r\n> {rest}\r\n>\r\n> Alice"),
@@ -167,32 +168,32 @@ mod tests {
             format!("{}\u{200b}{rest}and more", first.to_uppercase()),
             format!("imagecloud imagecloud{text}"),
         ] {
-            assert_eq!(sent.parse(), Ok(line()), "{sent}");
+            assert_eq!(message.parse(), Ok(sample_code()), "{message}");
         }
     }
 
     #[test]
-    fn a_part_and_a_changed_line_are_told_from_no_line() {
-        let text = line().to_string();
-        for end in BEGINNING.len()..text.len() {
-            assert_eq!(text[..end].parse::<InvitationLine>(), Err(NoInvitation::Incomplete), "{end}");
-            let with_words = format!("{} and so on{}", &text[..end], " and on".repeat(30));
-            assert_eq!(with_words.parse::<InvitationLine>(), Err(NoInvitation::Incomplete), "{end}");
+    fn incomplete_code_is_distinguished_from_missing_code() {
+        let text = sample_code().to_string();
+        for end in CODE_PREFIX.len()..text.len() {
+            assert_eq!(text[..end].parse::<InvitationCode>(), Err(ParseInvitationError::Incomplete), "{end}");
+            let with_trailing_text = format!("{} and so on{}", &text[..end], " and on".repeat(30));
+            assert_eq!(with_trailing_text.parse::<InvitationCode>(), Err(ParseInvitationError::Incomplete), "{end}");
         }
-        let misleading = InvitationLine { name: "bob\u{1b}[2J".to_owned(), ..line() }.to_string();
-        assert_eq!(misleading.parse::<InvitationLine>(), Err(NoInvitation::Incomplete));
-        let changed = format!("{BEGINNING}{}", text[BEGINNING.len()..].replace('a', "b"));
-        assert_eq!(changed.parse::<InvitationLine>(), Err(NoInvitation::Incomplete));
+        let malicious = InvitationCode { name: "bob\u{1b}[2J".to_owned(), ..sample_code() }.to_string();
+        assert_eq!(malicious.parse::<InvitationCode>(), Err(ParseInvitationError::Incomplete));
+        let corrupted = format!("{CODE_PREFIX}{}", text[CODE_PREFIX.len()..].replace('a', "b"));
+        assert_eq!(corrupted.parse::<InvitationCode>(), Err(ParseInvitationError::Incomplete));
         for other in ["", "hello", "imageclou", "Bob!\n"] {
-            assert_eq!(other.parse::<InvitationLine>(), Err(NoInvitation::Missing), "{other}");
+            assert_eq!(other.parse::<InvitationCode>(), Err(ParseInvitationError::Missing), "{other}");
         }
     }
 
     #[test]
-    fn a_line_has_the_first_addresses_of_a_large_cluster() {
+    fn node_list_is_truncated_for_large_clusters() {
         let nodes: Vec<Address> = (1..=31).map(|node| format!("node-{node}.example:8001").parse().unwrap()).collect();
-        let many = InvitationLine { nodes: nodes.clone(), ..line() };
-        let read: InvitationLine = many.to_string().parse().unwrap();
-        assert_eq!(read.nodes, nodes[..MOST_NODES]);
+        let large = InvitationCode { nodes: nodes.clone(), ..sample_code() };
+        let parsed: InvitationCode = large.to_string().parse().unwrap();
+        assert_eq!(parsed.nodes, nodes[..MAX_NODES]);
     }
 }

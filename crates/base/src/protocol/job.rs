@@ -37,7 +37,7 @@ pub struct EncryptionRequest {
     pub size_bytes: u64,
 }
 
-/// Request body of `POST /api/v1/announcements`: a batch of at most [`Announcement::LIMIT`] pending job requests. The
+/// Request body of `POST /api/v1/announcements`: a batch of at most [`Announcement::MAX_REQUESTS`] pending job requests. The
 /// response is a list of [`EncryptionResponse`] in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -48,7 +48,7 @@ pub struct Announcement {
 
 impl Announcement {
     /// Maximum number of requests in one announcement.
-    pub const LIMIT: usize = 256;
+    pub const MAX_REQUESTS: usize = 256;
 }
 
 /// A node's response to an announced request.
@@ -71,7 +71,8 @@ pub struct EncryptionResponse {
 /// The output encoding of an encrypted image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum SealForm {
+#[schema(as = SealForm)]
+pub enum SealFormat {
     /// Huffman-coded: about 1.04 times the payload size. The default.
     #[default]
     Compact,
@@ -106,16 +107,16 @@ pub mod route {
     /// `GET`: up to 64 [`ElectionResult`](crate::protocol::election::ElectionResult)s recorded in the log, oldest
     /// first.
     pub const ELECTIONS: &str = "/api/v1/cluster/elections";
-    /// `GET`: the [`LogEnd`](crate::protocol::log_tail::LogEnd) of this node. Query: `last=20`, `all=true`.
+    /// `GET`: the [`LogTail`](crate::protocol::log_tail::LogTail) of this node. Query: `last=20`, `all=true`.
     pub const LOG: &str = "/api/v1/cluster/log";
     /// `POST`: raises the cluster version to the newest supported one. Response:
-    /// [`Upgraded`](crate::protocol::status::Upgraded).
+    /// [`UpgradeResponse`](crate::protocol::status::UpgradeResponse).
     pub const UPGRADE: &str = "/api/v1/cluster/upgrade";
     /// `POST`: simulates a failure of this node. Body: a [`FailCommand`](crate::protocol::state_sync::FailCommand).
     pub const FAIL: &str = "/api/v1/node/fail";
-    /// `POST`: puts the node in standby. Response: a [`StandbyAnswer`](crate::protocol::status::StandbyAnswer).
+    /// `POST`: puts the node in standby. Response: a [`StandbyResponse`](crate::protocol::status::StandbyResponse).
     pub const SHUTDOWN: &str = "/api/v1/node/shutdown";
-    /// `POST`: takes the node out of standby. Response: a [`StandbyAnswer`](crate::protocol::status::StandbyAnswer).
+    /// `POST`: takes the node out of standby. Response: a [`StandbyResponse`](crate::protocol::status::StandbyResponse).
     pub const RESTART: &str = "/api/v1/node/restart";
     /// `GET`, `POST`: the node's [`LinkFault`](crate::protocol::network_faults::LinkFault)s. A posted list replaces the
     /// previous one.

@@ -1,6 +1,6 @@
 //! The key-value store's HTTP API: JSON request and response bodies, and routes.
 //!
-//! Keys are UTF-8 in this API. Printable values (see [`text_of`]) are sent as text in `value`, and all others as base64
+//! Keys are UTF-8 in this API. Printable values (see [`as_printable_text`]) are sent as text in `value`, and all others as base64
 //! in `value_base64`.
 
 use base64::Engine;
@@ -14,32 +14,32 @@ use crate::protocol::ledger::{Expectation, KeyValue, KvOperation, KvResult};
 use crate::protocol::problem::Problem;
 
 /// Default key length limit: 4 KiB.
-pub const KEY_LIMIT_BYTES: usize = 4 << 10;
+pub const DEFAULT_MAX_KEY_BYTES: usize = 4 << 10;
 /// Default value size limit: 1 MiB.
-pub const VALUE_LIMIT_BYTES: usize = 1 << 20;
+pub const DEFAULT_MAX_VALUE_BYTES: usize = 1 << 20;
 /// Upper bound for the configurable key limit, in bytes. A key of this length fits in a URL path even if fully
 /// percent-encoded.
-pub const MOST_KEY_BYTES: usize = 16 << 10;
+pub const MAX_KEY_BYTES: usize = 16 << 10;
 /// Upper bound for the configurable value limit, in bytes. A value of this size fits in one frame between nodes,
 /// including overhead.
-pub const MOST_VALUE_BYTES: usize = 1536 << 10;
+pub const MAX_VALUE_BYTES: usize = 1536 << 10;
 /// Maximum number of operations per request.
-pub const OPERATIONS_LIMIT: usize = 256;
+pub const MAX_OPERATIONS: usize = 256;
 /// Request size allowance for keys and small values, on top of one maximum-size value. The entire request must fit in
 /// one log entry.
-pub const BESIDE_VALUE_BYTES: usize = 64 << 10;
+pub const MAX_REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Returns the value as text if it is UTF-8 with no control characters other than tabs and line endings. JSON would
 /// expand any other control character to six bytes.
-pub fn text_of(value: &[u8]) -> Option<&str> {
-    let is_plain = |character: char| !character.is_control() || matches!(character, '\t' | '\r' | '\n');
-    std::str::from_utf8(value).ok().filter(|text| text.chars().all(is_plain))
+pub fn as_printable_text(value: &[u8]) -> Option<&str> {
+    let is_printable = |character: char| !character.is_control() || matches!(character, '\t' | '\r' | '\n');
+    std::str::from_utf8(value).ok().filter(|text| text.chars().all(is_printable))
 }
 
-/// Returns the `value` and `value_base64` fields. Exactly one is set, depending on whether [`text_of`] accepts the
+/// Returns the `value` and `value_base64` fields. Exactly one is set, depending on whether [`as_printable_text`] accepts the
 /// value.
 pub fn text_or_base64(value: &[u8]) -> (Option<String>, Option<String>) {
-    match text_of(value) {
+    match as_printable_text(value) {
         Some(text) => (Some(text.to_owned()), None),
         None => (None, Some(BASE64.encode(value))),
     }
@@ -47,7 +47,9 @@ pub fn text_or_base64(value: &[u8]) -> (Option<String>, Option<String>) {
 
 /// The response to a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Written {
+#[serde(rename = "Written")]
+#[schema(as = Written)]
+pub struct WriteResponse {
     /// Commit index of the write: the number of log entries up to and including it.
     pub commit: u64,
     /// The ledger revision after the write.
@@ -58,20 +60,22 @@ pub struct Written {
 
 /// The response to a list request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Listed {
+#[schema(as = Listed)]
+pub struct ListResponse {
     /// Commit index at which the list was read.
     pub commit: u64,
     /// The ledger revision.
     pub revision: u64,
     /// The items, sorted by key.
-    pub items: Vec<Item>,
+    pub items: Vec<KvItem>,
     /// Whether more items exist. To get the next page, pass the last key as `after=`.
     pub more: bool,
 }
 
 /// A key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Item {
+#[schema(as = Item)]
+pub struct KvItem {
     /// The key.
     pub key: String,
     /// The value, if it is UTF-8 without control characters other than tab, line feed and carriage return.
@@ -91,7 +95,7 @@ pub struct Item {
     pub expires_unix_ms: Option<u64>,
 }
 
-impl Item {
+impl KvItem {
     /// Returns the decoded value.
     ///
     /// # Errors
@@ -99,36 +103,37 @@ impl Item {
     pub fn bytes(&self) -> Result<Vec<u8>, String> {
         match (&self.value, &self.value_base64) {
             (Some(text), _) => Ok(text.clone().into_bytes()),
-            (None, Some(coded)) => BASE64.decode(coded).map_err(|error| error.to_string()),
+            (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| error.to_string()),
             (None, None) => Ok(Vec::new()),
         }
     }
 }
 
-impl From<KeyValue> for Item {
-    fn from(found: KeyValue) -> Self {
-        let (text, coded) = text_or_base64(&found.value);
-        Item {
-            key: String::from_utf8_lossy(&found.key).into_owned(),
+impl From<KeyValue> for KvItem {
+    fn from(entry: KeyValue) -> Self {
+        let (text, encoded) = text_or_base64(&entry.value);
+        KvItem {
+            key: String::from_utf8_lossy(&entry.key).into_owned(),
             value: text,
-            value_base64: coded,
-            create_revision: found.create_revision,
-            mod_revision: found.mod_revision,
-            version: found.version,
-            expires_unix_ms: found.expires.map(|stamp| stamp.0),
+            value_base64: encoded,
+            create_revision: entry.create_revision,
+            mod_revision: entry.mod_revision,
+            version: entry.version,
+            expires_unix_ms: entry.expires.map(|expires| expires.0),
         }
     }
 }
 
 /// An event streamed by `GET /api/v1/watch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Changed {
+#[schema(as = Changed)]
+pub struct WatchEvent {
     /// The revision of the change.
     pub revision: u64,
     /// The key.
     pub key: String,
     /// The key's new value and metadata. Null if the key was deleted or has expired.
-    pub item: Option<Item>,
+    pub item: Option<KvItem>,
 }
 
 /// Request body of `POST /api/v1/kv`: operations that are applied atomically.
@@ -198,9 +203,9 @@ impl BatchOperation {
             BatchOperation::Put { key, value, value_base64, expires_in_ms } => {
                 let value = match (value, value_base64) {
                     (Some(text), None) => Bytes::from(text),
-                    (None, Some(coded)) => {
-                        Bytes::from(BASE64.decode(&coded).map_err(|error| format!("value_base64 of {key:?}: {error}"))?)
-                    }
+                    (None, Some(encoded)) => Bytes::from(
+                        BASE64.decode(&encoded).map_err(|error| format!("value_base64 of {key:?}: {error}"))?,
+                    ),
                     _ => return Err(format!("put {key:?}: give either value or value_base64")),
                 };
                 KvOperation::Put { key: key.into(), value, expires_in_ms }
@@ -224,12 +229,13 @@ impl BatchOperation {
 /// Request body of `POST /api/v1/bulk`: independent requests that share one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Bulk {
+#[schema(as = Bulk)]
+pub struct BulkBody {
     /// The requests. The response is sent after all of them complete.
     pub requests: Vec<BulkRequest>,
 }
 
-/// One request of a [`Bulk`].
+/// One request of a [`BulkBody`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BulkRequest {
@@ -250,17 +256,19 @@ pub enum BulkRequest {
     },
 }
 
-/// The response to a [`Bulk`].
+/// The response to a [`BulkBody`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct BulkAnswers {
+#[schema(as = BulkAnswers)]
+pub struct BulkResponse {
     /// The result of each request, in request order.
-    pub answers: Vec<BulkAnswer>,
+    pub answers: Vec<BulkResult>,
 }
 
-/// The result of one request in a [`Bulk`].
+/// The result of one request in a [`BulkBody`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum BulkAnswer {
+#[schema(as = BulkAnswer)]
+pub enum BulkResult {
     /// The read succeeded.
     Read {
         /// Commit index at which the key was read.
@@ -268,10 +276,10 @@ pub enum BulkAnswer {
         /// The ledger revision.
         revision: u64,
         /// The key and its value. Null if the key does not exist.
-        item: Option<Item>,
+        item: Option<KvItem>,
     },
     /// The write succeeded.
-    Written(Written),
+    Written(WriteResponse),
     /// The request failed.
     Refused(Problem),
 }
@@ -296,38 +304,41 @@ pub mod route {
     pub const KV: &str = "/api/v1/kv";
     /// A single key: `GET`, `PUT`, `DELETE`, or `POST` to increment.
     pub const KEY: &str = "/api/v1/kv/{key}";
-    /// `POST`: a [`Bulk`](super::Bulk).
+    /// `POST`: a [`BulkBody`](super::BulkBody).
     pub const BULK: &str = "/api/v1/bulk";
     /// `GET`: a [`StateHash`](super::StateHash).
     pub const HASH: &str = "/api/v1/cluster/hash";
-    /// `GET`: a stream of [`Changed`](super::Changed) values as server-sent events. Query: `prefix=`, `after=REVISION`.
+    /// `GET`: a stream of [`WatchEvent`](super::WatchEvent) values as server-sent events. Query: `prefix=`, `after=REVISION`.
     pub const WATCH: &str = "/api/v1/watch";
     /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even
     /// when percent-encoded.
-    pub fn of_key(key: &str) -> Option<String> {
-        let is_step = |part: &str| matches!(part, "." | "..");
-        if is_step(key) {
+    pub fn key_to_path(key: &str) -> Option<String> {
+        let is_dot_segment = |segment: &str| matches!(segment, "." | "..");
+        if is_dot_segment(key) {
             return None;
         }
         // Leave slashes unescaped for readability, unless the key has empty or dot segments that an HTTP library might
         // normalize.
-        let is_plain = key.split('/').all(|part| !part.is_empty() && !is_step(part));
-        Some(format!("{KV}/{}", utf8_percent_encode(key, if is_plain { ENCODED_EXCEPT_SLASHES } else { ENCODED })))
+        let can_keep_slashes = key.split('/').all(|segment| !segment.is_empty() && !is_dot_segment(segment));
+        Some(format!(
+            "{KV}/{}",
+            utf8_percent_encode(key, if can_keep_slashes { PATH_ENCODE_SET } else { SEGMENT_ENCODE_SET })
+        ))
     }
 
     /// Extracts the key from a URL path.
     ///
     /// # Errors
     /// Fails if the percent-decoded key is not valid UTF-8.
-    pub fn key_of(path: &str) -> Result<Cow<'_, str>, Utf8Error> {
-        let coded = path.strip_prefix(KV).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
-        percent_decode_str(coded).decode_utf8()
+    pub fn path_to_key(path: &str) -> Result<Cow<'_, str>, Utf8Error> {
+        let encoded = path.strip_prefix(KV).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
+        percent_decode_str(encoded).decode_utf8()
     }
 
     /// Characters to percent-encode when a key's slashes are preserved.
-    const ENCODED_EXCEPT_SLASHES: &AsciiSet = &ENCODED.remove(b'/');
+    const PATH_ENCODE_SET: &AsciiSet = &SEGMENT_ENCODE_SET.remove(b'/');
     /// Characters to percent-encode when a key must be a single path segment. Includes the slash.
-    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
     /// Response header: the commit index that the response reflects.
     pub const COMMIT: &str = "x-commit";
@@ -352,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_read_and_ambiguous_ones_refused() {
+    fn operations_parse_and_ambiguous_ones_are_rejected() {
         let key = Bytes::from("k");
         let value = Bytes::from("v");
         assert_eq!(
@@ -367,7 +378,7 @@ mod tests {
             parse(r#"{"op":"require","key":"k","present":false}"#),
             Ok(KvOperation::Require { key, expect: Expectation::Absent })
         );
-        for wrong in [
+        for invalid in [
             r#"{"op":"put","key":"k"}"#,
             r#"{"op":"put","key":"k","value":"v","value_base64":"dg=="}"#,
             r#"{"op":"put","key":"k","value_base64":"?"}"#,
@@ -376,7 +387,7 @@ mod tests {
             r#"{"op":"drop","key":"k"}"#,
             r#"{"op":"delete","key":"k","prefix":true}"#,
         ] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -385,9 +396,9 @@ mod tests {
     #[test]
     fn every_key_round_trips_through_its_url() {
         let round_trips = |key: &str| {
-            let Some(path) = route::of_key(key) else { return matches!(key, "." | "..") };
-            let address = reqwest::Url::parse(&format!("http://127.0.0.1:8001{path}?stale=true")).unwrap();
-            route::key_of(address.path()).unwrap() == key
+            let Some(path) = route::key_to_path(key) else { return matches!(key, "." | "..") };
+            let url = reqwest::Url::parse(&format!("http://127.0.0.1:8001{path}?stale=true")).unwrap();
+            route::path_to_key(url.path()).unwrap() == key
         };
         for key in [
             "a",
@@ -426,7 +437,7 @@ mod tests {
         ] {
             assert!(round_trips(key), "{key:?}");
         }
-        assert_eq!(route::of_key("user/7.name").unwrap(), "/api/v1/kv/user/7.name");
+        assert_eq!(route::key_to_path("user/7.name").unwrap(), "/api/v1/kv/user/7.name");
         proptest::proptest!(|(key in "[a./%2eE?#\\\\ \t~]{1,12}|\\PC{1,20}")| {
             proptest::prop_assert!(round_trips(&key), "{key:?}");
         });
@@ -435,19 +446,19 @@ mod tests {
     /// A control character expands to six bytes in JSON. As text, such a value would exceed the size limits of list and
     /// watch clients.
     #[test]
-    fn a_value_with_control_characters_is_sent_as_base64() {
-        assert_eq!(text_of(b"a\tb\r\nc"), Some("a\tb\r\nc"));
+    fn control_characters_force_base64() {
+        assert_eq!(as_printable_text(b"a\tb\r\nc"), Some("a\tb\r\nc"));
         for value in [&b"\0"[..], b"a\x1b[31m", b"\x7f", b"\xff"] {
-            assert_eq!(text_of(value), None, "{value:?}");
+            assert_eq!(as_printable_text(value), None, "{value:?}");
         }
-        let value = Bytes::from(vec![0; VALUE_LIMIT_BYTES]);
-        let found = KeyValue { key: "k".into(), value, create_revision: 1, mod_revision: 1, version: 1, expires: None };
-        assert!(serde_json::to_vec(&Item::from(found)).unwrap().len() < 3 * VALUE_LIMIT_BYTES / 2);
+        let value = Bytes::from(vec![0; DEFAULT_MAX_VALUE_BYTES]);
+        let entry = KeyValue { key: "k".into(), value, create_revision: 1, mod_revision: 1, version: 1, expires: None };
+        assert!(serde_json::to_vec(&KvItem::from(entry)).unwrap().len() < 3 * DEFAULT_MAX_VALUE_BYTES / 2);
     }
 
     #[test]
-    fn a_binary_value_round_trips_through_json() {
-        let found = KeyValue {
+    fn binary_value_round_trips_through_json() {
+        let entry = KeyValue {
             key: Bytes::from("k"),
             value: Bytes::from_static(&[0xff, 0, 1]),
             create_revision: 1,
@@ -455,7 +466,7 @@ mod tests {
             version: 3,
             expires: None,
         };
-        let item: Item = serde_json::from_str(&serde_json::to_string(&Item::from(found)).unwrap()).unwrap();
+        let item: KvItem = serde_json::from_str(&serde_json::to_string(&KvItem::from(entry)).unwrap()).unwrap();
         assert_eq!(item.bytes().unwrap(), [0xff, 0, 1]);
     }
 }

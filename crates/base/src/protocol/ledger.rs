@@ -5,17 +5,17 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{RequestId, UserId};
-use crate::protocol::inbox::{LetterAction, LetterCommand, LetterDone};
-pub use crate::protocol::ledger_error::RefusedWhy;
-use crate::protocol::rights::{ImageAction, ImageCommand, ImageDone};
-use crate::protocol::share_links::{LinkAction, LinkCommand};
-use crate::protocol::user::{Signed, UserCommand};
+use crate::protocol::inbox::{InboxAction, InboxCommand, InboxOutcome};
+pub use crate::protocol::ledger_error::LedgerError;
+use crate::protocol::rights::{ImageAction, ImageCommand, ImageOutcome};
+use crate::protocol::share_links::{ShareLinkAction, ShareLinkCommand};
+use crate::protocol::user::{SignatureInfo, UserCommand};
 
 /// A timestamp assigned by the leader, in Unix milliseconds. Timestamps never decrease along the log, and the ledger
 /// never reads a clock itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Stamp(pub u64);
+pub struct LedgerTime(pub u64);
 
 /// The sender of a command. Request IDs are scoped to the caller, so two callers may use the same ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -29,82 +29,87 @@ pub enum Caller {
     User(UserId),
 }
 
-/// A write as stored in the log, where the leader pairs it with a [`Stamp`].
+/// A write as stored in the log, where the leader pairs it with a [`LedgerTime`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Write {
+#[serde(rename = "Write")]
+pub struct WriteCommand {
     pub caller: Caller,
     /// The request ID, unchanged across retries.
     pub id: RequestId,
-    pub request: Request,
+    pub request: LedgerRequest,
 }
 
 /// The body of a write, with one variant per table. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+#[serde(rename = "Request")]
+pub enum LedgerRequest {
     /// An atomic batch of key-value operations.
     Kv(Vec<KvOperation>),
     /// A user table command, with the caller's signature metadata.
     User {
         /// `None` for administrator requests.
-        signed: Option<Signed>,
+        signed: Option<SignatureInfo>,
         command: UserCommand,
     },
     /// An image table command.
     Image(Box<ImageCommand>),
     /// An inbox table command.
-    Letter(Box<LetterCommand>),
+    Letter(Box<InboxCommand>),
     /// A share link table command.
-    Link(Box<LinkCommand>),
+    Link(Box<ShareLinkCommand>),
 }
 
-impl Write {
+impl WriteCommand {
     /// Creates a key-value write from [`Caller::Anyone`].
-    pub fn kv(id: RequestId, operations: Vec<KvOperation>) -> Write {
-        Write { caller: Caller::Anyone, id, request: Request::Kv(operations) }
+    pub fn kv(id: RequestId, operations: Vec<KvOperation>) -> WriteCommand {
+        WriteCommand { caller: Caller::Anyone, id, request: LedgerRequest::Kv(operations) }
     }
 
     /// Returns the key-value operations, or an empty slice for other tables.
     pub fn operations(&self) -> &[KvOperation] {
         match &self.request {
-            Request::Kv(operations) => operations,
-            Request::User { .. } | Request::Image(_) | Request::Letter(_) | Request::Link(_) => &[],
+            LedgerRequest::Kv(operations) => operations,
+            LedgerRequest::User { .. }
+            | LedgerRequest::Image(_)
+            | LedgerRequest::Letter(_)
+            | LedgerRequest::Link(_) => &[],
         }
     }
 
     /// Estimates how many bytes the write may add to the ledger, including keys, values, names and rights.
     pub fn size_bytes(&self) -> usize {
         match &self.request {
-            Request::Kv(operations) => operations.iter().map(KvOperation::size_bytes).sum(),
-            Request::User { command: UserCommand::Register { name, .. }, .. } => name.len() + 128,
-            Request::User { .. } => 128,
-            Request::Image(command) => 256 + 128 * command.rights(),
-            Request::Letter(command) => 512 + command.size_bytes(),
-            Request::Link(command) => command.size_bytes(),
+            LedgerRequest::Kv(operations) => operations.iter().map(KvOperation::size_bytes).sum(),
+            LedgerRequest::User { command: UserCommand::Register { name, .. }, .. } => name.len() + 128,
+            LedgerRequest::User { .. } => 128,
+            LedgerRequest::Image(command) => 256 + 128 * command.rights_count(),
+            LedgerRequest::Letter(command) => 512 + command.size_bytes(),
+            LedgerRequest::Link(command) => command.size_bytes(),
         }
     }
 
     /// Returns whether the write opens an image or revokes a right to one.
     pub fn is_view(&self) -> bool {
         match &self.request {
-            Request::Image(command) => matches!(command.action, ImageAction::View | ImageAction::Revoke { .. }),
-            Request::Link(command) => matches!(command.action, LinkAction::View { .. }),
-            Request::Kv(_) | Request::User { .. } | Request::Letter(_) => false,
+            LedgerRequest::Image(command) => matches!(command.action, ImageAction::View | ImageAction::Revoke { .. }),
+            LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::View { .. }),
+            LedgerRequest::Kv(_) | LedgerRequest::User { .. } | LedgerRequest::Letter(_) => false,
         }
     }
 
     /// Returns whether the write is allowed when the ledger is full: it only deletes keys, expels a user, replaces a
     /// user's keys, or closes an inbox item or share link.
-    pub fn is_welcome_when_full(&self) -> bool {
+    pub fn is_allowed_when_full(&self) -> bool {
         match &self.request {
-            Request::Kv(operations) => {
+            LedgerRequest::Kv(operations) => {
                 operations.iter().all(|operation| matches!(operation, KvOperation::Delete { .. }))
             }
-            Request::User { command, .. } => {
+            LedgerRequest::User { command, .. } => {
                 matches!(command, UserCommand::Expel { .. } | UserCommand::Rotate { .. } | UserCommand::Reset { .. })
             }
-            Request::Letter(command) => matches!(command.action, LetterAction::Close { .. }),
-            Request::Link(command) => matches!(command.action, LinkAction::Close { .. }),
-            Request::Image(_) => false,
+            LedgerRequest::Letter(command) => matches!(command.action, InboxAction::Close { .. }),
+            LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::Close { .. }),
+            LedgerRequest::Image(_) => false,
         }
     }
 }
@@ -184,12 +189,12 @@ pub struct KeyValue {
     /// Number of writes to the key, including its creation.
     pub version: u64,
     /// Expiry time.
-    pub expires: Option<Stamp>,
+    pub expires: Option<LedgerTime>,
 }
 
 /// A change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum KvChange {
     /// The key was written; `mod_revision` is the revision of the change.
     Written(KeyValue),
     /// The key was deleted, or has expired.
@@ -200,64 +205,66 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl KvChange {
     pub fn key(&self) -> &Bytes {
         match self {
-            Change::Written(KeyValue { key, .. }) | Change::Gone { key, .. } => key,
+            KvChange::Written(KeyValue { key, .. }) | KvChange::Gone { key, .. } => key,
         }
     }
 
     /// Returns the revision of the change.
     pub fn revision(&self) -> u64 {
         match self {
-            Change::Written(KeyValue { mod_revision: revision, .. }) | Change::Gone { revision, .. } => *revision,
+            KvChange::Written(KeyValue { mod_revision: revision, .. }) | KvChange::Gone { revision, .. } => *revision,
         }
     }
 
     /// Returns the combined size of the key and value, in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Change::Written(now) => now.key.len() + now.value.len(),
-            Change::Gone { key, .. } => key.len(),
+            KvChange::Written(entry) => entry.key.len() + entry.value.len(),
+            KvChange::Gone { key, .. } => key.len(),
         }
     }
 }
 
-/// The result of a [`Write`]. A retry with the same request ID gets the same result while it remains in the
+/// The result of a [`WriteCommand`]. A retry with the same request ID gets the same result while it remains in the
 /// deduplication table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+#[serde(rename = "Answer")]
+pub struct CommandResult {
     /// Number of log entries up to and including the command.
     pub commit: u64,
     /// The ledger revision after the command.
     pub revision: u64,
     /// The command's output, or the reason it was rejected.
-    pub outcome: Result<Done, Refused>,
+    pub outcome: Result<CommandOutput, CommandRejection>,
 }
 
-/// The output of a successful [`Request`].
+/// The output of a successful [`LedgerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Done {
+#[serde(rename = "Done")]
+pub enum CommandOutput {
     /// The result of each operation.
     Kv(Vec<KvResult>),
     /// The user command succeeded.
     User,
     /// The output of an image command.
-    Image(ImageDone),
+    Image(ImageOutcome),
     /// The output of an inbox command.
-    Letter(LetterDone),
+    Letter(InboxOutcome),
 }
 
-impl Answer {
+impl CommandResult {
     /// Returns the result of each key-value operation, or an empty slice for other tables.
     ///
     /// # Errors
     /// Returns the rejection if the command failed, in which case it had no effect.
-    pub fn kv(&self) -> Result<&[KvResult], Refused> {
+    pub fn kv(&self) -> Result<&[KvResult], CommandRejection> {
         match &self.outcome {
-            Ok(Done::Kv(results)) => Ok(results),
-            Ok(Done::User | Done::Image(_) | Done::Letter(_)) => Ok(&[]),
-            Err(refused) => Err(*refused),
+            Ok(CommandOutput::Kv(results)) => Ok(results),
+            Ok(CommandOutput::User | CommandOutput::Image(_) | CommandOutput::Letter(_)) => Ok(&[]),
+            Err(rejection) => Err(*rejection),
         }
     }
 }
@@ -278,7 +285,7 @@ pub enum KvResult {
 
 impl KvResult {
     /// Returns whether the operation modified the table.
-    pub const fn changes(self) -> bool {
+    pub const fn is_mutation(self) -> bool {
         match self {
             KvResult::Put | KvResult::Deleted(true) | KvResult::Sum(_) => true,
             KvResult::Deleted(false) | KvResult::AsExpected => false,
@@ -288,9 +295,10 @@ impl KvResult {
 
 /// The reason a command was rejected, and the operation that caused it. A rejected command has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refused {
+#[serde(rename = "Refused")]
+pub struct CommandRejection {
     /// Index of the failed operation within the command.
     pub operation: u32,
     /// The reason for the rejection.
-    pub why: RefusedWhy,
+    pub why: LedgerError,
 }

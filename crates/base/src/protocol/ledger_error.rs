@@ -6,20 +6,22 @@ use utoipa::ToSchema;
 
 use crate::id::RequestId;
 use crate::protocol::problem::{Problem, ProblemCode};
-use crate::protocol::user::SIGNED_WITHIN_MS;
-use crate::time::utc_date;
-use crate::units::format::{count, size};
+use crate::protocol::user::MAX_SIGNATURE_SKEW_MS;
+use crate::time::format_utc;
+use crate::units::format::{format_size, pluralize};
 
 /// Maximum number of users with rights to one image.
-pub const MOST_RIGHTS: usize = 64;
+pub const MAX_RIGHTS: usize = 64;
 
 /// Maximum total views of one image that a user can be granted.
-pub const MOST_VIEWS: u64 = 1_000_000;
+pub const MAX_VIEWS: u64 = 1_000_000;
 
 /// The state of an inbox item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum LetterState {
+#[serde(rename = "LetterState")]
+#[schema(as = LetterState)]
+pub enum InboxItemState {
     /// Awaiting a response.
     Open,
     /// Approved by the owner.
@@ -37,8 +39,9 @@ pub enum LetterState {
 
 /// The reason the ledger rejected a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
-pub enum RefusedWhy {
-    #[error("{}", not_as_expected(*.mod_revision))]
+#[serde(rename = "RefusedWhy")]
+pub enum LedgerError {
+    #[error("{}", format_compare_failure(*.mod_revision))]
     NotAsExpected {
         /// The revision at which the key was last modified, if it exists.
         mod_revision: Option<u64>,
@@ -53,8 +56,8 @@ pub enum RefusedWhy {
     IdReused,
     #[error(
         "the request was not signed within {} s of the cluster's date, {}: set this machine's clock and ask again",
-        SIGNED_WITHIN_MS / 1000,
-        utc_date(*.now_unix_ms)
+        MAX_SIGNATURE_SKEW_MS / 1000,
+        format_utc(*.now_unix_ms)
     )]
     NotOfThisTime {
         /// The cluster time, in Unix milliseconds.
@@ -93,15 +96,15 @@ pub enum RefusedWhy {
     Expired,
     #[error("only the owner of the image may do this")]
     NotTheOwner,
-    #[error("an image has at most {MOST_RIGHTS} users with rights")]
+    #[error("an image has at most {MAX_RIGHTS} users with rights")]
     TooManyRights,
-    #[error("1 to {MOST_VIEWS} views of an image can be granted to a user, all grants taken together")]
+    #[error("1 to {MAX_VIEWS} views of an image can be granted to a user, all grants taken together")]
     TooManyViews,
     #[error(
         "the rights and audit chains of this owner's images take as much room as one owner may have: images that expire make room"
     )]
     OwnerIsFull,
-    #[error("{}", not_so_many(*.left))]
+    #[error("{}", format_insufficient_views(*.left))]
     NotSoMany {
         /// Number of remaining views.
         left: u64,
@@ -113,8 +116,8 @@ pub enum RefusedWhy {
     /// The inbox item does not exist, or the caller is neither its sender nor its recipient.
     #[error("there is no such request or offer, or it is over: `client inbox` shows yours")]
     NoSuchLetter,
-    #[error("{}", answered(*.state))]
-    LetterAnswered { state: LetterState },
+    #[error("{}", format_already_resolved(*.state))]
+    LetterAnswered { state: InboxItemState },
     #[error("too many of your requests or offers wait for an answer there: withdraw some, or wait")]
     TooManyLetters,
     /// The sender requested their own image, or offered an image to themselves.
@@ -123,7 +126,7 @@ pub enum RefusedWhy {
     #[error(
         "the cluster keeps at most {} for each user: `client withdraw` makes room, also of offers that were fetched (`client inbox --all`), or offer this from your own machine with \
          `client share --no-keep`",
-        size(*.most_bytes)
+        format_size(*.most_bytes)
     )]
     TooMuchKept {
         /// The per-user blob quota, in bytes.
@@ -137,54 +140,54 @@ pub enum RefusedWhy {
     ViewOver,
 }
 
-impl RefusedWhy {
+impl LedgerError {
     const fn code(self) -> ProblemCode {
         match self {
-            RefusedWhy::IdReused => ProblemCode::BadRequest,
-            RefusedWhy::NotOfThisTime { .. }
-            | RefusedWhy::KeyReplaced
-            | RefusedWhy::UnknownCaller
-            | RefusedWhy::UserExpelled => ProblemCode::SignatureRefused,
-            RefusedWhy::NotInvited
-            | RefusedWhy::NoRight
-            | RefusedWhy::NoneLeft
-            | RefusedWhy::RightRevoked
-            | RefusedWhy::Expired
-            | RefusedWhy::NotTheOwner
-            | RefusedWhy::NotAnAdministrator => ProblemCode::Denied,
-            RefusedWhy::NoSuchUser | RefusedWhy::NotNamed | RefusedWhy::NoSuchLetter | RefusedWhy::NoSuchLink => {
+            LedgerError::IdReused => ProblemCode::BadRequest,
+            LedgerError::NotOfThisTime { .. }
+            | LedgerError::KeyReplaced
+            | LedgerError::UnknownCaller
+            | LedgerError::UserExpelled => ProblemCode::SignatureRefused,
+            LedgerError::NotInvited
+            | LedgerError::NoRight
+            | LedgerError::NoneLeft
+            | LedgerError::RightRevoked
+            | LedgerError::Expired
+            | LedgerError::NotTheOwner
+            | LedgerError::NotAnAdministrator => ProblemCode::Denied,
+            LedgerError::NoSuchUser | LedgerError::NotNamed | LedgerError::NoSuchLetter | LedgerError::NoSuchLink => {
                 ProblemCode::NotFound
             }
-            RefusedWhy::ViewOver => ProblemCode::Forgotten,
-            RefusedWhy::NotAsExpected { .. }
-            | RefusedWhy::BelowFloor { .. }
-            | RefusedWhy::NotANumber
-            | RefusedWhy::Overflow
-            | RefusedWhy::NameTaken
-            | RefusedWhy::KeysTaken
-            | RefusedWhy::TooManyInvitations
-            | RefusedWhy::TooManyRights
-            | RefusedWhy::TooManyViews
-            | RefusedWhy::OwnerIsFull
-            | RefusedWhy::NotSoMany { .. }
-            | RefusedWhy::NotReturnable
-            | RefusedWhy::LetterAnswered { .. }
-            | RefusedWhy::TooManyLetters
-            | RefusedWhy::ToOneself => ProblemCode::Conflict,
-            RefusedWhy::TooMuchKept { .. } => ProblemCode::StorageFull,
+            LedgerError::ViewOver => ProblemCode::Forgotten,
+            LedgerError::NotAsExpected { .. }
+            | LedgerError::BelowFloor { .. }
+            | LedgerError::NotANumber
+            | LedgerError::Overflow
+            | LedgerError::NameTaken
+            | LedgerError::KeysTaken
+            | LedgerError::TooManyInvitations
+            | LedgerError::TooManyRights
+            | LedgerError::TooManyViews
+            | LedgerError::OwnerIsFull
+            | LedgerError::NotSoMany { .. }
+            | LedgerError::NotReturnable
+            | LedgerError::LetterAnswered { .. }
+            | LedgerError::TooManyLetters
+            | LedgerError::ToOneself => ProblemCode::Conflict,
+            LedgerError::TooMuchKept { .. } => ProblemCode::StorageFull,
         }
     }
 
     /// Converts this error into the HTTP error response for request `id`.
     pub fn problem(self, id: RequestId) -> Problem {
         match self {
-            RefusedWhy::IdReused => Problem::reused_id(id),
-            why => Problem::new(why.code(), why.to_string()),
+            LedgerError::IdReused => Problem::reused_id(id),
+            error => Problem::new(error.code(), error.to_string()),
         }
     }
 }
 
-fn not_as_expected(mod_revision: Option<u64>) -> String {
+fn format_compare_failure(mod_revision: Option<u64>) -> String {
     match mod_revision {
         None => "the key is not there".to_owned(),
         Some(revision) => format!(
@@ -193,7 +196,7 @@ fn not_as_expected(mod_revision: Option<u64>) -> String {
     }
 }
 
-fn not_so_many(left: u64) -> String {
+fn format_insufficient_views(left: u64) -> String {
     match left {
         0 => "there are no views left".to_owned(),
         1 => "only 1 view is left: ask for one".to_owned(),
@@ -202,12 +205,12 @@ fn not_so_many(left: u64) -> String {
 }
 
 /// Formats the error for responding to an inbox item that is already resolved.
-fn answered(state: LetterState) -> String {
+fn format_already_resolved(state: InboxItemState) -> String {
     match state {
-        LetterState::Open => "it waits for an answer".to_owned(),
-        LetterState::Approved { views } => format!("it was approved before: {}", count(views, "view", "views")),
-        LetterState::Refused => "it was refused before: `client grant` gives views all the same".to_owned(),
-        LetterState::Withdrawn => "it was withdrawn before".to_owned(),
-        LetterState::Fetched => "it was fetched before".to_owned(),
+        InboxItemState::Open => "it waits for an answer".to_owned(),
+        InboxItemState::Approved { views } => format!("it was approved before: {}", pluralize(views, "view", "views")),
+        InboxItemState::Refused => "it was refused before: `client grant` gives views all the same".to_owned(),
+        InboxItemState::Withdrawn => "it was withdrawn before".to_owned(),
+        InboxItemState::Fetched => "it was fetched before".to_owned(),
     }
 }

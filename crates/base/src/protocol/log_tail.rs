@@ -6,11 +6,12 @@ use utoipa::ToSchema;
 use crate::id::{NodeId, Term};
 
 /// Maximum number of entries per response.
-pub const ENTRIES_LIMIT: usize = 1000;
+pub const MAX_ENTRIES: usize = 1000;
 
 /// The most recent entries in a node's log
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LogEnd {
+#[schema(as = LogEnd)]
+pub struct LogTail {
     pub node: NodeId,
     /// Number of entries known to be committed
     pub commit: u64,

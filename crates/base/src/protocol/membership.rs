@@ -16,20 +16,20 @@ pub mod route {
 }
 
 /// Maximum timeout for a new member to catch up, in milliseconds: one hour.
-pub const LONGEST_WAIT_MS: u64 = 3_600_000;
+pub const MAX_CATCH_UP_TIMEOUT_MS: u64 = 3_600_000;
 
 /// Default timeout for a new member to catch up, in milliseconds: one minute.
-pub const WAIT_MS: u64 = 60_000;
+pub const DEFAULT_CATCH_UP_TIMEOUT_MS: u64 = 60_000;
 
 /// Maximum cluster size. More voters would make the cluster slower, not safer.
-pub const MEMBERS_LIMIT: usize = 31;
+pub const MAX_MEMBERS: usize = 31;
 
 /// Maximum lag, in entries, at which a member is considered caught up. Equals four full append messages, because under
 /// load the latest entries are always in flight.
-pub const NEARLY_CAUGHT_UP: u64 = 128;
+pub const MAX_CATCH_UP_LAG: u64 = 128;
 
 /// Default offset of the peer port from the HTTP port.
-pub const PEER_PORT_DISTANCE: u16 = 1000;
+pub const PEER_PORT_OFFSET: u16 = 1000;
 
 /// Returns the quorum size for this many voters.
 pub const fn majority(voters: usize) -> usize {
@@ -38,17 +38,17 @@ pub const fn majority(voters: usize) -> usize {
 
 /// Returns a warning if the voter count is one or even, because such clusters tolerate fewer failures than users
 /// expect.
-pub fn warning_of_size(voters: usize) -> Option<String> {
+pub fn cluster_size_warning(voters: usize) -> Option<String> {
     match voters {
         1 => Some(
             "one voter survives no loss: while it is away the ledger stops, and its disk is the only copy; use 3, 5 or 7 nodes"
                 .to_owned(),
         ),
         even if even > 0 && even.is_multiple_of(2) => {
-            let (survives, needed) = (even - majority(even), majority(even));
-            let loss = if survives == 0 { "no loss".to_owned() } else { format!("the loss of {survives}") };
+            let (tolerated, quorum) = (even - majority(even), majority(even));
+            let failures = if tolerated == 0 { "no loss".to_owned() } else { format!("the loss of {tolerated}") };
             Some(format!(
-                "{even} voters survive {loss}, no more than {} would, as a majority is {needed} of them: use an odd number",
+                "{even} voters survive {failures}, no more than {} would, as a majority is {quorum} of them: use an odd number",
                 even - 1
             ))
         }
@@ -59,7 +59,8 @@ pub fn warning_of_size(voters: usize) -> Option<String> {
 /// A member's addresses. They are stored in the membership, so all nodes agree on them regardless of local
 /// configuration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Place {
+#[serde(rename = "Place")]
+pub struct MemberAddresses {
     /// The address for client requests.
     pub http: Address,
     /// The address for connections from other nodes.
@@ -69,33 +70,33 @@ pub struct Place {
 }
 
 /// For tests only, including the Raft library's test suite.
-impl Default for Place {
+impl Default for MemberAddresses {
     fn default() -> Self {
-        let here = Address::Name("localhost".to_owned(), 1);
-        Place::new(here.clone(), here)
+        let localhost = Address::Name("localhost".to_owned(), 1);
+        MemberAddresses::new(localhost.clone(), localhost)
     }
 }
 
-impl Place {
+impl MemberAddresses {
     /// Creates the addresses of an initial member, or of a node that has not joined yet.
     pub fn new(http: impl Into<Address>, peer: impl Into<Address>) -> Self {
-        Place { http: http.into(), peer: peer.into(), since_unix_ms: None }
+        MemberAddresses { http: http.into(), peer: peer.into(), since_unix_ms: None }
     }
 
-    /// Derives the peer address by adding [`PEER_PORT_DISTANCE`] to the HTTP port. Returns `None` if the result exceeds
+    /// Derives the peer address by adding [`PEER_PORT_OFFSET`] to the HTTP port. Returns `None` if the result exceeds
     /// 65535.
-    pub fn beside(http: &Address) -> Option<Self> {
-        let port = http.port().checked_add(PEER_PORT_DISTANCE)?;
-        Some(Place::new(http.clone(), http.with_port(port)))
+    pub fn from_http(http: &Address) -> Option<Self> {
+        let port = http.port().checked_add(PEER_PORT_OFFSET)?;
+        Some(MemberAddresses::new(http.clone(), http.with_port(port)))
     }
 
     /// Returns whether both addresses match, ignoring the join time.
-    pub fn is_at(&self, other: &Place) -> bool {
+    pub fn has_same_addresses(&self, other: &MemberAddresses) -> bool {
         (&self.http, &self.peer) == (&other.http, &other.peer)
     }
 
     /// Returns whether the two share an address, which prevents two nodes from using them simultaneously.
-    pub fn overlaps(&self, other: &Place) -> bool {
+    pub fn overlaps(&self, other: &MemberAddresses) -> bool {
         [&self.http, &self.peer].iter().any(|address| [&other.http, &other.peer].contains(address))
     }
 }
@@ -143,7 +144,8 @@ pub struct MemberStatus {
 
 /// Response body of `GET /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Members {
+#[schema(as = Members)]
+pub struct MemberList {
     /// The responding node.
     pub node: NodeId,
     /// Whether the responding node is the leader, in which case the list should be up to date.
@@ -163,9 +165,10 @@ pub struct Members {
 /// Request body of `POST /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct ChangeRequest {
+#[schema(as = ChangeRequest)]
+pub struct MembershipChangeRequest {
     /// Add, replace or remove.
-    pub change: Change,
+    pub change: MembershipChangeKind,
     /// The node to add, replace or remove.
     pub node: NodeId,
     /// The new member's client address. Required for add and replace.
@@ -181,10 +184,10 @@ pub struct ChangeRequest {
     pub wait_ms: Option<u64>,
 }
 
-impl ChangeRequest {
+impl MembershipChangeRequest {
     /// Returns the timeout for the new member to catch up.
-    pub fn wait(&self) -> Duration {
-        Duration::from_millis(self.wait_ms.unwrap_or(WAIT_MS))
+    pub fn catch_up_timeout(&self) -> Duration {
+        Duration::from_millis(self.wait_ms.unwrap_or(DEFAULT_CATCH_UP_TIMEOUT_MS))
     }
 }
 
@@ -192,7 +195,8 @@ impl ChangeRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = MemberChange)]
-pub enum Change {
+#[serde(rename = "Change")]
+pub enum MembershipChangeKind {
     /// Add a new node.
     Add,
     /// Replace a member with a new incarnation, or move it to a new address.
@@ -201,12 +205,12 @@ pub enum Change {
     Remove,
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for MembershipChangeKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Change::Add => "add",
-            Change::Replace => "replace",
-            Change::Remove => "remove",
+            MembershipChangeKind::Add => "add",
+            MembershipChangeKind::Replace => "replace",
+            MembershipChangeKind::Remove => "remove",
         })
     }
 }
@@ -214,53 +218,54 @@ impl fmt::Display for Change {
 /// The result of a completed membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = MembersChanged)]
-pub struct Changed {
+pub struct MembershipChangeResponse {
     /// Human-readable description of the change.
     pub done: String,
     /// The resulting membership.
-    pub members: Members,
+    pub members: MemberList,
 }
 
 /// The identity and status that a node returns when it accepts a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+#[serde(rename = "Introduction")]
+pub struct NodeInfo {
     /// The node ID and current incarnation.
     pub member: MemberId,
     /// The node's advertised addresses.
-    pub place: Place,
+    pub place: MemberAddresses,
     /// The node's last log position.
     pub last_log: LogPosition,
 }
 
-impl ChangeRequest {
+impl MembershipChangeRequest {
     /// Returns whether `members` already reflects this change.
-    pub fn is_done_in(&self, members: &Members) -> bool {
-        let mut of_node = members.members.iter().filter(|member| member.node == self.node);
+    pub fn is_applied_in(&self, members: &MemberList) -> bool {
+        let mut matching = members.members.iter().filter(|member| member.node == self.node);
         match (self.change, &self.address) {
-            (Change::Remove, _) => of_node.next().is_none(),
-            (Change::Add | Change::Replace, Some(address)) => {
-                let others = of_node.clone().count();
-                let is_there =
+            (MembershipChangeKind::Remove, _) => matching.next().is_none(),
+            (MembershipChangeKind::Add | MembershipChangeKind::Replace, Some(address)) => {
+                let matching_count = matching.clone().count();
+                let is_target_voter =
                     |member: &MemberStatus| member.role == MemberRole::Voter && member.address == address.to_string();
-                others == 1 && of_node.any(is_there) && !members.is_changing
+                matching_count == 1 && matching.any(is_target_voter) && !members.is_changing
             }
-            (Change::Add | Change::Replace, None) => false,
+            (MembershipChangeKind::Add | MembershipChangeKind::Replace, None) => false,
         }
     }
 }
 
 /// Formats the operator message for a permanent loss of quorum, including recovery steps.
-pub fn without_majority(lost: &[NodeId], left: NodeId) -> String {
+pub fn format_quorum_loss(lost: &[NodeId], left: NodeId) -> String {
     format!(
         "a majority of the members has lost its data (node {}): nothing can be committed any more, so `client members replace` cannot help. \
          If their latest data still exists, on old disks or from before a backup was restored, stop these nodes, put it back, and start \
          them. Otherwise stop all nodes, and go on from one that still has its data: `cloud-node rescue {left}` says what would be left. Where \
          none has, `cloud-node restore FILE NODE` goes on from a backup",
-        names(lost.iter().copied())
+        format_node_ids(lost.iter().copied())
     )
 }
 
-pub fn names(nodes: impl IntoIterator<Item = NodeId>) -> String {
+pub fn format_node_ids(nodes: impl IntoIterator<Item = NodeId>) -> String {
     nodes.into_iter().map(|node| node.to_string()).collect::<Vec<_>>().join(", ")
 }
 
@@ -269,27 +274,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_voter_and_an_even_number_of_voters_cause_a_warning() {
-        assert_eq!([0, 3, 5, 7].map(warning_of_size), [const { None }; 4]);
-        assert!(warning_of_size(1).unwrap().contains("survives no loss"));
-        let words = |voters| warning_of_size(voters).unwrap();
+    fn single_or_even_voter_count_warns() {
+        assert_eq!([0, 3, 5, 7].map(cluster_size_warning), [const { None }; 4]);
+        assert!(cluster_size_warning(1).unwrap().contains("survives no loss"));
+        let warning = |voters| cluster_size_warning(voters).unwrap();
         assert_eq!(
-            words(2),
+            warning(2),
             "2 voters survive no loss, no more than 1 would, as a majority is 2 of them: use an odd number"
         );
         assert_eq!(
-            words(4),
+            warning(4),
             "4 voters survive the loss of 1, no more than 3 would, as a majority is 3 of them: use an odd number"
         );
     }
 
     #[test]
-    fn the_node_port_is_1000_above_the_http_port_unless_that_is_too_high() {
+    fn peer_port_is_offset_from_http_port_unless_it_overflows() {
         for host in ["127.0.0.1", "[::1]", "localhost", "node-1.example"] {
             let address = |port| format!("{host}:{port}").parse::<Address>().unwrap();
-            assert_eq!(Place::beside(&address(8001)), Some(Place::new(address(8001), address(9001))));
-            assert_eq!(Place::beside(&address(64_535)).map(|place| place.peer), Some(address(65_535)));
-            assert_eq!(Place::beside(&address(64_536)), None);
+            assert_eq!(
+                MemberAddresses::from_http(&address(8001)),
+                Some(MemberAddresses::new(address(8001), address(9001)))
+            );
+            assert_eq!(
+                MemberAddresses::from_http(&address(64_535)).map(|addresses| addresses.peer),
+                Some(address(65_535))
+            );
+            assert_eq!(MemberAddresses::from_http(&address(64_536)), None);
         }
     }
 }

@@ -25,7 +25,7 @@ pub struct LinkFault {
     /// Drop all messages to the peer.
     #[serde(default)]
     pub cut_out: bool,
-    /// Delay added to each message to the peer, in milliseconds. At most [`LinkFault::LONGEST_DELAY_MS`].
+    /// Delay added to each message to the peer, in milliseconds. At most [`LinkFault::MAX_DELAY_MS`].
     #[serde(default)]
     pub delay_ms: u64,
     /// Maximum random deviation from the delay in either direction, in milliseconds. At most `delay_ms`.
@@ -37,22 +37,22 @@ pub struct LinkFault {
 }
 
 /// Groups nodes into partitions (connected components). `nodes` maps each node to the peers that it cannot reach.
-pub fn sides(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeSet<NodeId>> {
-    let hear_each_other = |a: &NodeId, b: &NodeId| !nodes[a].contains(b) && !nodes[b].contains(a);
-    let mut sides: Vec<BTreeSet<NodeId>> = Vec::new();
-    for next in nodes.keys() {
-        let (joined, apart): (Vec<_>, Vec<_>) =
-            sides.into_iter().partition(|side| side.iter().any(|other| hear_each_other(next, other)));
-        sides = apart;
-        sides.push(joined.into_iter().flatten().chain([*next]).collect());
+pub fn find_partitions(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeSet<NodeId>> {
+    let are_connected = |a: &NodeId, b: &NodeId| !nodes[a].contains(b) && !nodes[b].contains(a);
+    let mut partitions: Vec<BTreeSet<NodeId>> = Vec::new();
+    for node in nodes.keys() {
+        let (connected, disjoint): (Vec<_>, Vec<_>) =
+            partitions.into_iter().partition(|partition| partition.iter().any(|other| are_connected(node, other)));
+        partitions = disjoint;
+        partitions.push(connected.into_iter().flatten().chain([*node]).collect());
     }
-    sides
+    partitions
 }
 
 /// An invalid link fault.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum FaultError {
-    #[error("node {peer}: delay_ms is {have}, at most {} are allowed", LinkFault::LONGEST_DELAY_MS)]
+    #[error("node {peer}: delay_ms is {have}, at most {} are allowed", LinkFault::MAX_DELAY_MS)]
     TooLong { peer: NodeId, have: u64 },
     /// The jitter would allow a negative delay.
     #[error("node {peer}: jitter_ms is {jitter_ms}, which is more than delay_ms, {delay_ms}")]
@@ -67,7 +67,7 @@ pub enum FaultError {
 
 impl LinkFault {
     /// Maximum delay, in milliseconds. 10 s exceeds every timeout between nodes.
-    pub const LONGEST_DELAY_MS: u64 = 10_000;
+    pub const MAX_DELAY_MS: u64 = 10_000;
 
     /// Returns a fault-free link to `peer`.
     pub const fn none(peer: NodeId) -> Self {
@@ -90,7 +90,7 @@ impl LinkFault {
     /// Returns a [`FaultError`] that names the field and its value.
     pub fn check(&self) -> Result<(), FaultError> {
         let LinkFault { peer, delay_ms, jitter_ms, loss, .. } = *self;
-        if delay_ms > Self::LONGEST_DELAY_MS {
+        if delay_ms > Self::MAX_DELAY_MS {
             return Err(FaultError::TooLong { peer, have: delay_ms });
         }
         if jitter_ms > delay_ms {
@@ -104,8 +104,8 @@ impl LinkFault {
 
     /// Returns the minimum and maximum message delay.
     pub fn delays(&self) -> (Duration, Duration) {
-        let shortest = self.delay_ms.saturating_sub(self.jitter_ms);
-        (Duration::from_millis(shortest), Duration::from_millis(self.delay_ms.saturating_add(self.jitter_ms)))
+        let min_delay_ms = self.delay_ms.saturating_sub(self.jitter_ms);
+        (Duration::from_millis(min_delay_ms), Duration::from_millis(self.delay_ms.saturating_add(self.jitter_ms)))
     }
 }
 
@@ -113,35 +113,35 @@ impl fmt::Display for LinkFault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "link to node {}:", self.peer)?;
         let mut separator = " ";
-        let mut part = |text: String| {
-            let written = write!(formatter, "{separator}{text}");
+        let mut write_part = |text: String| {
+            let result = write!(formatter, "{separator}{text}");
             separator = ", ";
-            written
+            result
         };
         match (self.cut_out, self.cut_in) {
-            (true, true) => part("cut both ways".to_owned())?,
-            (true, false) => part("cut outbound".to_owned())?,
-            (false, true) => part("cut inbound".to_owned())?,
+            (true, true) => write_part("cut both ways".to_owned())?,
+            (true, false) => write_part("cut outbound".to_owned())?,
+            (false, true) => write_part("cut inbound".to_owned())?,
             (false, false) => {}
         }
         if self.delay_ms > 0 {
             let jitter = if self.jitter_ms > 0 { format!(" ± {}", self.jitter_ms) } else { String::new() };
-            part(format!("delay {}{jitter} ms", self.delay_ms))?;
+            write_part(format!("delay {}{jitter} ms", self.delay_ms))?;
         }
         if self.loss > 0.0 {
-            part(format!("loss {} %", (self.loss * 1e4).round() / 1e2))?;
+            write_part(format!("loss {} %", (self.loss * 1e4).round() / 1e2))?;
         }
         if self.is_none() {
-            part("no fault".to_owned())?;
+            write_part("no fault".to_owned())?;
         }
         Ok(())
     }
 }
 
 /// Formats a node's link faults as a single line.
-pub fn in_words(faults: &[LinkFault]) -> String {
-    let words: Vec<String> = faults.iter().map(LinkFault::to_string).collect();
-    if words.is_empty() { "all links are healed".to_owned() } else { words.join("; ") }
+pub fn format_faults(faults: &[LinkFault]) -> String {
+    let descriptions: Vec<String> = faults.iter().map(LinkFault::to_string).collect();
+    if descriptions.is_empty() { "all links are healed".to_owned() } else { descriptions.join("; ") }
 }
 
 #[cfg(test)]
@@ -149,30 +149,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_described_in_one_line() {
+    fn faults_format_as_single_line() {
         let fault = LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(NodeId(2)) };
         let slow = LinkFault { delay_ms: 50, jitter_ms: 10, loss: 0.125, ..LinkFault::none(NodeId(3)) };
-        let words = "link to node 2: cut both ways; link to node 3: delay 50 ± 10 ms, loss 12.5 %";
-        assert_eq!(in_words(&[fault, slow]), words);
-        assert_eq!(in_words(&[]), "all links are healed");
+        let expected = "link to node 2: cut both ways; link to node 3: delay 50 ± 10 ms, loss 12.5 %";
+        assert_eq!(format_faults(&[fault, slow]), expected);
+        assert_eq!(format_faults(&[]), "all links are healed");
         assert_eq!(LinkFault::none(NodeId(4)).to_string(), "link to node 4: no fault");
     }
 
     #[test]
-    fn numbers_out_of_range_and_unknown_keys_are_refused() {
+    fn out_of_range_values_and_unknown_fields_are_rejected() {
         let peer = NodeId(2);
-        let none = LinkFault::none(peer);
-        let of = |fault: LinkFault| fault.check().map_err(|error| error.to_string());
-        assert_eq!(of(LinkFault { delay_ms: 10_000, jitter_ms: 10_000, loss: 1.0, ..none }), Ok(()));
-        let too_long = of(LinkFault { delay_ms: 10_001, ..none }).unwrap_err();
+        let healthy = LinkFault::none(peer);
+        let validate = |fault: LinkFault| fault.check().map_err(|error| error.to_string());
+        assert_eq!(validate(LinkFault { delay_ms: 10_000, jitter_ms: 10_000, loss: 1.0, ..healthy }), Ok(()));
+        let too_long = validate(LinkFault { delay_ms: 10_001, ..healthy }).unwrap_err();
         assert_eq!(too_long, "node 2: delay_ms is 10001, at most 10000 are allowed");
-        assert!(of(LinkFault { delay_ms: 1, jitter_ms: 2, ..none }).unwrap_err().contains("jitter_ms is 2"));
+        assert!(validate(LinkFault { delay_ms: 1, jitter_ms: 2, ..healthy }).unwrap_err().contains("jitter_ms is 2"));
         for loss in [-0.1, 1.1, f64::NAN, f64::INFINITY] {
-            assert!(of(LinkFault { loss, ..none }).unwrap_err().contains("probability"), "{loss}");
+            assert!(validate(LinkFault { loss, ..healthy }).unwrap_err().contains("probability"), "{loss}");
         }
         assert!(
             serde_json::from_str::<LinkFault>("{\"peer\":2,\"cut\":true}").unwrap_err().to_string().contains("cut")
         );
-        assert_eq!(serde_json::from_str::<LinkFault>("{\"peer\":2}").unwrap(), none);
+        assert_eq!(serde_json::from_str::<LinkFault>("{\"peer\":2}").unwrap(), healthy);
     }
 }

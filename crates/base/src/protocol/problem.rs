@@ -31,7 +31,7 @@ pub enum ProblemCode {
     TooSlow,
     /// The request requires the admin token (401).
     Unauthorized,
-    /// The `Host` or `Origin` header is not allowed, or the admin token is invalid (403).
+    /// The `HostInfo` or `RecoverySource` header is not allowed, or the admin token is invalid (403).
     Forbidden,
     /// The required user signature is missing or invalid (401).
     SignatureRefused,
@@ -41,7 +41,7 @@ pub enum ProblemCode {
     WrongCluster,
     /// The job was dropped because the node failed (503).
     Dropped,
-    /// Leadership has changed (307). The `Location` header points to the leader.
+    /// Leadership has changed (307). The `RecordLocation` header points to the leader.
     NotLeader,
     /// A condition on a key was not met, or an increment would go out of bounds (409).
     Conflict,
@@ -98,7 +98,7 @@ impl ProblemCode {
     }
 
     /// Returns whether the same request may succeed later or on another node.
-    pub const fn is_worth_a_retry(self) -> bool {
+    pub const fn is_retryable(self) -> bool {
         self.status_and_retry().1
     }
 
@@ -184,10 +184,10 @@ impl Problem {
         Problem { retry_after_ms: Some(milliseconds), ..self }
     }
 
-    /// Creates a redirect to `leader` at the URL `base`.
-    pub fn not_leader(leader: NodeId, base: String) -> Self {
-        let detail = format!("node {leader} leads: ask {base}");
-        Problem { leader: Some(base), leader_id: Some(leader), ..Problem::new(ProblemCode::NotLeader, detail) }
+    /// Creates a redirect to `leader` at the URL `base_url`.
+    pub fn not_leader(leader: NodeId, base_url: String) -> Self {
+        let detail = format!("node {leader} leads: ask {base_url}");
+        Problem { leader: Some(base_url), leader_id: Some(leader), ..Problem::new(ProblemCode::NotLeader, detail) }
     }
 
     /// Creates the error for a request ID reused with different content, where replaying the cached response would be
@@ -209,12 +209,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_code_of_a_later_release_keeps_the_reason() {
+    fn unknown_code_preserves_detail() {
         let problem = Problem::new(ProblemCode::Conflict, "the album is full");
-        let known = serde_json::to_string(&problem).unwrap();
-        assert_eq!(Problem::read(known.as_bytes(), 409).unwrap(), problem);
-        let later = known.replace("\"conflict\"", "\"album_full\"");
-        assert_eq!(Problem::read(later.as_bytes(), 409).unwrap(), problem);
+        let current = serde_json::to_string(&problem).unwrap();
+        assert_eq!(Problem::read(current.as_bytes(), 409).unwrap(), problem);
+        let newer = current.replace("\"conflict\"", "\"album_full\"");
+        assert_eq!(Problem::read(newer.as_bytes(), 409).unwrap(), problem);
         assert!(Problem::read(b"<html>", 409).is_err());
     }
 }

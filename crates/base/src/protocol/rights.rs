@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ImageId, NodeId, RequestId, UserId};
-use crate::protocol::ledger_error::RefusedWhy;
-pub use crate::protocol::ledger_error::{MOST_RIGHTS, MOST_VIEWS};
-use crate::protocol::user::{Date, Signed};
+use crate::protocol::ledger_error::LedgerError;
+pub use crate::protocol::ledger_error::{MAX_RIGHTS, MAX_VIEWS};
+use crate::protocol::user::{SignatureInfo, UnixMillis};
 
 /// The access terms stored in an image's wrap. Produced only by a node that has decrypted the wrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -19,7 +19,7 @@ pub struct WrapTerms {
     #[schema(value_type = BTreeMap<String, u64>)]
     pub rights: BTreeMap<UserId, u64>,
     /// The time at which the permissions expire.
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// Whether unused leased views can be returned.
     pub leases_returnable: bool,
 }
@@ -27,13 +27,13 @@ pub struct WrapTerms {
 /// Validates the number of users and each user's view count.
 ///
 /// # Errors
-/// Returns [`RefusedWhy::TooManyRights`] or [`RefusedWhy::TooManyViews`].
-pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), RefusedWhy> {
-    if rights.len() > MOST_RIGHTS {
-        return Err(RefusedWhy::TooManyRights);
+/// Returns [`LedgerError::TooManyRights`] or [`LedgerError::TooManyViews`].
+pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), LedgerError> {
+    if rights.len() > MAX_RIGHTS {
+        return Err(LedgerError::TooManyRights);
     }
-    if rights.values().any(|views| !(1..=MOST_VIEWS).contains(views)) {
-        return Err(RefusedWhy::TooManyViews);
+    if rights.values().any(|views| !(1..=MAX_VIEWS).contains(views)) {
+        return Err(LedgerError::TooManyViews);
     }
     Ok(())
 }
@@ -48,13 +48,13 @@ pub struct ImageCommand {
     /// The node that received the request.
     pub node: NodeId,
     /// The user's signature metadata.
-    pub signed: Signed,
+    pub signed: SignatureInfo,
     pub action: ImageAction,
 }
 
 impl ImageCommand {
     /// Returns the number of rights in the command's terms.
-    pub fn rights(&self) -> usize {
+    pub fn rights_count(&self) -> usize {
         self.terms.as_ref().map_or(0, |terms| terms.rights.len())
     }
 }
@@ -87,7 +87,7 @@ pub enum ImageAction {
     /// Set or clear the expiry time of all permissions. Owner only.
     Expire {
         /// The expiry time, or null for no expiry.
-        at: Option<Date>,
+        at: Option<UnixMillis>,
     },
     /// Give up your remaining views.
     Burn,
@@ -114,7 +114,7 @@ pub enum ImageAction {
 
 impl ImageAction {
     /// Returns whether only the owner may perform this action.
-    pub const fn is_the_owners(&self) -> bool {
+    pub const fn is_owner_only(&self) -> bool {
         match self {
             ImageAction::Grant { .. }
             | ImageAction::SetQuota { .. }
@@ -127,20 +127,20 @@ impl ImageAction {
 
     /// Returns whether a rejection is re-evaluated on a retry with the same request ID. This applies to views, because
     /// the recipient's client reuses a view's request ID until it has the image.
-    pub const fn is_decided_anew(&self) -> bool {
+    pub const fn is_reevaluated_on_retry(&self) -> bool {
         matches!(self, ImageAction::View)
     }
 
     /// Returns whether the action is accepted while the table of rejected requests is full. Views are, because their
     /// rejections are not stored. So are actions that only reduce rights, so that an owner can stop the user who is
     /// filling the table.
-    pub const fn passes_a_full_memory(&self) -> bool {
-        self.is_decided_anew() || self.only_takes_away()
+    pub const fn is_allowed_when_dedup_full(&self) -> bool {
+        self.is_reevaluated_on_retry() || self.only_reduces_rights()
     }
 
     /// Returns whether the action can only reduce rights. Such actions are applied even when the ledger is full,
     /// provided the image already has a record.
-    pub const fn only_takes_away(&self) -> bool {
+    pub const fn only_reduces_rights(&self) -> bool {
         matches!(self, ImageAction::Revoke { .. } | ImageAction::Burn)
     }
 }
@@ -166,24 +166,25 @@ pub struct Right {
 
 impl Right {
     /// Creates a right with `views` unused views.
-    pub fn of(views: u64) -> Right {
+    pub fn with_views(views: u64) -> Right {
         Right { granted: views, left: views, ..Right::default() }
     }
 
     /// Returns whether the counters add up to `granted`.
     pub fn is_conserved(&self) -> bool {
-        let parts = [self.left, self.spent, self.revoked, self.burnt, self.leased];
-        parts.into_iter().try_fold(0_u64, u64::checked_add) == Some(self.granted)
+        let counters = [self.left, self.spent, self.revoked, self.burnt, self.leased];
+        counters.into_iter().try_fold(0_u64, u64::checked_add) == Some(self.granted)
     }
 }
 
 /// The result of an image command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageDone {
+#[serde(rename = "ImageDone")]
+pub struct ImageOutcome {
     /// The affected right after the command. `None` for the owner's own views and for image-wide commands.
     pub right: Option<Right>,
     /// For a lease, its expiry time.
-    pub until: Option<Date>,
+    pub until: Option<UnixMillis>,
 }
 
 /// An entry in an image's audit log. Entries are hash-chained, so omissions and modifications are detectable.
@@ -194,7 +195,7 @@ pub struct AuditEntry {
     /// Commit index of the operation.
     pub commit: u64,
     /// The time of the operation.
-    pub at: Date,
+    pub at: UnixMillis,
     /// The user who performed the operation.
     pub by: UserId,
     /// The node that received the request.
@@ -215,11 +216,11 @@ crate::id::hexadecimal_id!(
 );
 
 impl AuditEntry {
-    /// Computes this entry's chain hash from the previous one. For the first entry, pass the image's [`first_link`].
-    pub fn link_behind(&self, before: Link) -> Link {
+    /// Computes this entry's chain hash from the previous one. For the first entry, pass the image's [`genesis_link`].
+    pub fn compute_link(&self, previous: Link) -> Link {
         let AuditEntry { number, commit, at, by, node, id, action, right, link: _ } = self;
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit entry v1");
-        hasher.update(&before.0);
+        hasher.update(&previous.0);
         for number in [*number, *commit, at.0, u64::from(node.0)] {
             hasher.update(&number.to_be_bytes());
         }
@@ -239,32 +240,32 @@ impl AuditEntry {
 impl ImageAction {
     /// Hashes the variant's tag, followed by its fixed-length fields.
     pub fn hash_into(&self, hasher: &mut blake3::Hasher) {
-        let mut add = |kind: u8, fields: &[&[u8]]| {
-            hasher.update(&[kind]);
+        let mut hash_variant = |tag: u8, fields: &[&[u8]]| {
+            hasher.update(&[tag]);
             fields.iter().for_each(|field| {
                 hasher.update(field);
             });
         };
         match self {
-            ImageAction::View => add(0, &[]),
-            ImageAction::Grant { user, views } => add(1, &[&user.0, &views.to_be_bytes()]),
-            ImageAction::SetQuota { user, left } => add(2, &[&user.0, &left.to_be_bytes()]),
-            ImageAction::Revoke { user } => add(3, &[&user.0]),
-            ImageAction::Expire { at: None } => add(4, &[]),
-            ImageAction::Expire { at: Some(at) } => add(5, &[&at.0.to_be_bytes()]),
-            ImageAction::Burn => add(6, &[]),
-            ImageAction::Lease { views, for_ms } => add(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()]),
-            ImageAction::Return { lease, views } => add(8, &[&lease.0, &views.to_be_bytes()]),
-            ImageAction::AllowReturns { allowed } => add(9, &[&[u8::from(*allowed)]]),
+            ImageAction::View => hash_variant(0, &[]),
+            ImageAction::Grant { user, views } => hash_variant(1, &[&user.0, &views.to_be_bytes()]),
+            ImageAction::SetQuota { user, left } => hash_variant(2, &[&user.0, &left.to_be_bytes()]),
+            ImageAction::Revoke { user } => hash_variant(3, &[&user.0]),
+            ImageAction::Expire { at: None } => hash_variant(4, &[]),
+            ImageAction::Expire { at: Some(at) } => hash_variant(5, &[&at.0.to_be_bytes()]),
+            ImageAction::Burn => hash_variant(6, &[]),
+            ImageAction::Lease { views, for_ms } => hash_variant(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()]),
+            ImageAction::Return { lease, views } => hash_variant(8, &[&lease.0, &views.to_be_bytes()]),
+            ImageAction::AllowReturns { allowed } => hash_variant(9, &[&[u8::from(*allowed)]]),
         }
     }
 }
 
 /// Returns the initial hash of an audit chain, computed from the image ID and its wrap terms.
-pub fn first_link(image: ImageId, terms: &WrapTerms) -> Link {
+pub fn genesis_link(image: ImageId, terms: &WrapTerms) -> Link {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit chain v1");
     hasher.update(&image.0).update(&terms.owner.0);
-    let expires = terms.expires.map_or(0, |date| date.0.saturating_add(1));
+    let expires = terms.expires.map_or(0, |expires_at| expires_at.0.saturating_add(1));
     hasher.update(&expires.to_be_bytes()).update(&[u8::from(terms.leases_returnable)]);
     for (user, views) in &terms.rights {
         hasher.update(&user.0).update(&views.to_be_bytes());
@@ -278,7 +279,7 @@ pub struct ImageRecord {
     /// The terms from the image's wrap.
     pub terms: WrapTerms,
     /// The current expiry time, including changes by the owner.
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// The rights of all users.
     pub rights: BTreeMap<UserId, Right>,
     /// Whether leased views can currently be returned.

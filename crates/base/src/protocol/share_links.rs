@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ImageId, NodeId, RequestId, UserId};
-use crate::protocol::blobs::{FileHash, KeptFile};
+use crate::protocol::blobs::{BlobRef, FileHash};
 use crate::protocol::rights::{Right, WrapTerms};
-use crate::protocol::user::{Date, Signed};
+use crate::protocol::user::{SignatureInfo, UnixMillis};
 
 /// HKDF context for deriving a link's token.
 pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
@@ -21,14 +21,14 @@ pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
 pub const LIST_PURPOSE: &str = "image-cloud link list v1";
 
 /// Maximum number of images per link.
-pub const MOST_PICTURES: usize = 100;
+pub const MAX_IMAGES_PER_LINK: usize = 100;
 /// Maximum number of open links per owner.
-pub const OPEN_LINKS: usize = 1_000;
+pub const MAX_OPEN_LINKS: usize = 1_000;
 /// Maximum link lifetime, in milliseconds: one year.
-pub const LONGEST_MS: u64 = 365 * 24 * 3_600_000;
+pub const MAX_LINK_TTL_MS: u64 = 365 * 24 * 3_600_000;
 /// How long a view remains valid on the requesting device, in milliseconds: one hour. The ledger then rejects its
 /// request ID.
-pub const VIEW_MS: u64 = 3_600_000;
+pub const VIEW_TTL_MS: u64 = 3_600_000;
 
 /// Derives a link's ID from its token. The ID is a [`UserId`], so rights and audit entries can treat a link like a
 /// user.
@@ -39,15 +39,16 @@ pub fn link_id(token: &[u8; 32]) -> UserId {
 /// A share link that has not been assigned a number yet. Created only by a node that has decrypted the wraps of its
 /// images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewLink {
+#[serde(rename = "NewLink")]
+pub struct NewShareLink {
     /// See [`link_id`].
     pub id: UserId,
     /// Expiry time.
-    pub until: Date,
+    pub until: UnixMillis,
     /// The encrypted image list.
-    pub list: KeptFile,
+    pub list: BlobRef,
     /// Each image's blob, ID and wrap terms.
-    pub pictures: Vec<(KeptFile, ImageId, WrapTerms)>,
+    pub pictures: Vec<(BlobRef, ImageId, WrapTerms)>,
     /// Number of views allowed per image.
     pub views: u64,
     /// The link's secret and intended recipient, encrypted to the owner so that all of the owner's devices can read
@@ -57,21 +58,23 @@ pub struct NewLink {
 
 /// A share link table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkCommand {
+#[serde(rename = "LinkCommand")]
+pub struct ShareLinkCommand {
     /// The node that received the request.
     pub node: NodeId,
     /// The owner's signature metadata. `None` for visitors, who authenticate with the link token.
-    pub signed: Option<Signed>,
-    pub action: LinkAction,
+    pub signed: Option<SignatureInfo>,
+    pub action: ShareLinkAction,
 }
 
 /// A share link operation. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LinkAction {
+#[serde(rename = "LinkAction")]
+pub enum ShareLinkAction {
     /// The owner creates a link or adds images to one. When adding, `list` covers all images and `pictures` only the
     /// new ones.
     Make {
-        link: NewLink,
+        link: NewShareLink,
         /// The per-user blob quota configured on the receiving node.
         most_bytes: u64,
     },
@@ -81,16 +84,16 @@ pub enum LinkAction {
     View { image: ImageId },
 }
 
-impl LinkCommand {
+impl ShareLinkCommand {
     /// Estimates how many bytes the command may add to the ledger.
     pub fn size_bytes(&self) -> usize {
         match &self.action {
-            LinkAction::Make { link, .. } => {
+            ShareLinkAction::Make { link, .. } => {
                 let terms = link.pictures.iter().map(|(_, _, terms)| 1_500 + 192 * terms.rights.len());
                 1_024 + link.note.len() + terms.sum::<usize>()
             }
-            LinkAction::Close { .. } => 0,
-            LinkAction::View { .. } => 512,
+            ShareLinkAction::Close { .. } => 0,
+            ShareLinkAction::View { .. } => 512,
         }
     }
 }
@@ -99,30 +102,33 @@ impl LinkCommand {
 /// images to add.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct LinkRequest {
+#[schema(as = LinkRequest)]
+pub struct CreateShareLinkRequest {
     /// The link ID, derived from the link's token.
     pub id: UserId,
-    pub until: Date,
-    pub list: KeptFile,
-    pub pictures: Vec<LinkedPicture>,
+    pub until: UnixMillis,
+    pub list: BlobRef,
+    pub pictures: Vec<ShareLinkImage>,
     pub views: u64,
     /// The owner's encrypted note, base64-encoded.
     pub note: String,
 }
 
-/// An image in a [`LinkRequest`].
+/// An image in a [`CreateShareLinkRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct LinkedPicture {
+#[schema(as = LinkedPicture)]
+pub struct ShareLinkImage {
     /// The blob: the header, encrypted original and tag, encrypted again with the blob key.
-    pub file: KeptFile,
+    pub file: BlobRef,
     /// The encrypted image's complete header, base64-encoded.
     pub header: String,
 }
 
 /// Response body of `POST /api/v1/links`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LinkMade {
+#[schema(as = LinkMade)]
+pub struct CreateShareLinkResponse {
     /// The link number, from the same sequence as the owner's requests and offers.
     pub number: u64,
     /// The base URL of share links: the part before `#` and the secret.
@@ -133,34 +139,36 @@ pub struct LinkMade {
 
 /// Response body of the signed `GET /api/v1/links`: your open share links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Links {
-    /// The base URL, as in [`LinkMade`].
+#[schema(as = Links)]
+pub struct ShareLinkList {
+    /// The base URL, as in [`CreateShareLinkResponse`].
     pub address: String,
     /// The links, oldest first.
-    pub links: Vec<PictureLink>,
+    pub links: Vec<ShareLinkSummary>,
 }
 
 /// A share link, as seen by its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PictureLink {
+#[schema(as = PictureLink)]
+pub struct ShareLinkSummary {
     /// The link number, from the same sequence as the owner's requests and offers.
     pub number: u64,
     pub id: UserId,
-    pub at: Date,
-    pub until: Date,
+    pub at: UnixMillis,
+    pub until: UnixMillis,
     /// The owner's encrypted note, base64-encoded.
     pub note: String,
     /// The view counters of each image.
     #[schema(value_type = BTreeMap<String, Right>)]
     pub pictures: BTreeMap<ImageId, Right>,
     /// The time of the most recent view.
-    pub opened: Option<Date>,
+    pub opened: Option<UnixMillis>,
 }
 
 /// Link details that a visitor can read without spending a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkLook {
-    pub until: Date,
+pub struct ShareLinkStatus {
+    pub until: UnixMillis,
     /// Hash of the encrypted image list.
     pub list: FileHash,
     /// Remaining views per image.
@@ -170,16 +178,16 @@ pub struct LinkLook {
 /// A visitor's request to view an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LinkViewRequest {
+pub struct ShareLinkViewRequest {
     /// The sealed image's complete header, base64-encoded.
     pub header: String,
     /// The request ID, reused while the view remains valid on this device.
     pub id: RequestId,
 }
 
-/// The response to a [`LinkViewRequest`].
+/// The response to a [`ShareLinkViewRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkView {
+pub struct ShareLinkViewResponse {
     pub image: ImageId,
     /// The image's data key, base64-encoded.
     pub key: String,
@@ -188,7 +196,7 @@ pub struct LinkView {
 
 /// HTTP routes for share links, shared by the client and the server.
 pub mod route {
-    /// `GET`: the caller's [`Links`](super::Links). `POST`: a [`LinkRequest`](super::LinkRequest). `DELETE` with
+    /// `GET`: the caller's [`ShareLinkList`](super::ShareLinkList). `POST`: a [`CreateShareLinkRequest`](super::CreateShareLinkRequest). `DELETE` with
     /// `number=`: revokes a link. All requests are signed.
-    pub const LINKS: &str = "/api/v1/links";
+    pub const SHARE_LINKS: &str = "/api/v1/links";
 }

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use crate::id::{ClusterId, ImageId, UserId};
 use crate::protocol::rights::{AuditEntry, ImageAction, Link, Right, WrapTerms};
-use crate::protocol::user::{Date, PublicKey, User, UserKeys};
+use crate::protocol::user::{PublicKey, UnixMillis, User, UserKeys};
 
 /// Response body of `GET /api/v1/cluster/identity`: the cluster details that a client needs to sign requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -19,7 +19,7 @@ pub struct ClusterIdentity {
     /// The public key to which clients encrypt data keys when encrypting an image locally.
     pub public_key: PublicKey,
     /// The current cluster time. Signatures are rejected if the client's clock differs by more than two minutes.
-    pub now: Date,
+    pub now: UnixMillis,
     /// Whether registration requires an invitation.
     pub needs_invitation: bool,
     /// Whether the cluster stores images for their recipients.
@@ -46,7 +46,8 @@ pub struct Registration {
 /// Request body of `POST /api/v1/users/keys`, signed with the old keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Rotation {
+#[schema(as = Rotation)]
+pub struct KeyRotation {
     /// The new keys.
     pub to: UserKeys,
 }
@@ -68,7 +69,7 @@ pub struct Invitation {
     /// The single-use secret that authorizes a registration. The cluster does not store it.
     pub invitation: String,
     /// Expiry time.
-    pub until: Date,
+    pub until: UnixMillis,
     /// For a named invitation, the code for `client join`. It also contains the node addresses and the CA fingerprint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub line: Option<String>,
@@ -76,7 +77,8 @@ pub struct Invitation {
 
 /// The response to a user management request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct UserChanged {
+#[schema(as = UserChanged)]
+pub struct UserChangeResponse {
     /// Commit index of the change.
     pub commit: u64,
     /// The affected user.
@@ -85,7 +87,8 @@ pub struct UserChanged {
 
 /// Response body of `GET /api/v1/users`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Users {
+#[schema(as = Users)]
+pub struct UserList {
     /// Commit index at which the list was read.
     pub commit: u64,
     /// The users, sorted by ID.
@@ -106,7 +109,8 @@ pub struct RightsRequest {
 
 /// Response body of `POST /api/v1/images/rights`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RightsAnswer {
+#[schema(as = RightsAnswer)]
+pub struct RightsResponse {
     /// Commit index of the operation.
     pub commit: u64,
     /// The image.
@@ -116,7 +120,7 @@ pub struct RightsAnswer {
     pub right: Option<Right>,
     /// For a lease, its expiry time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<Date>,
+    pub until: Option<UnixMillis>,
     /// For a view or lease, the image key, encrypted to the user's current key and base64-encoded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
@@ -125,7 +129,8 @@ pub struct RightsAnswer {
 /// Signed request body of `POST /api/v1/images/look`. Does not spend a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct LookRequest {
+#[schema(as = LookRequest)]
+pub struct RightsInfoRequest {
     /// The encrypted image's complete header, base64-encoded.
     pub header: String,
     /// Return audit entries after this sequence number. Owner only.
@@ -135,7 +140,8 @@ pub struct LookRequest {
 
 /// Response body of `POST /api/v1/images/look`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Look {
+#[schema(as = Look)]
+pub struct RightsInfo {
     /// Commit index at which the permissions were read.
     pub commit: u64,
     /// The image.
@@ -143,17 +149,18 @@ pub struct Look {
     /// The image's owner.
     pub owner: UserId,
     /// The time at which the permissions expire.
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// Your view counters. Null for an owner who is not also a recipient.
     pub right: Option<Right>,
     /// Additional details, returned only to the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owned: Option<OwnersLook>,
+    pub owned: Option<OwnerDetails>,
 }
 
 /// Image details that are visible only to the owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct OwnersLook {
+#[schema(as = OwnersLook)]
+pub struct OwnerDetails {
     /// The view counters of every recipient.
     #[schema(value_type = BTreeMap<String, Right>)]
     pub rights: BTreeMap<UserId, Right>,
@@ -171,7 +178,8 @@ pub struct OwnersLook {
 
 /// Response body of the signed `GET /api/v1/images`: your images that have a record in the ledger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Images {
+#[schema(as = Images)]
+pub struct ImageList {
     /// Commit index at which the list was read.
     pub commit: u64,
     /// The images, sorted by ID.
@@ -186,7 +194,7 @@ pub struct OwnedImage {
     /// The image.
     pub image: ImageId,
     /// The time at which the permissions expire.
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// The view counters of every recipient.
     #[schema(value_type = BTreeMap<String, Right>)]
     pub rights: BTreeMap<UserId, Right>,
@@ -212,7 +220,7 @@ pub struct HeaderRequest {
     pub rights: BTreeMap<UserId, u64>,
     /// The time at which the permissions expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// Whether unused leased views can be returned.
     #[serde(default)]
     pub leases_returnable: bool,
@@ -222,7 +230,8 @@ pub struct HeaderRequest {
 
 /// Response body of `POST /api/v1/images/header`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct HeaderAnswer {
+#[schema(as = HeaderAnswer)]
+pub struct HeaderResponse {
     /// The complete header, base64-encoded.
     pub header: String,
 }
@@ -231,21 +240,21 @@ pub struct HeaderAnswer {
 pub mod route {
     /// `GET`: a [`ClusterIdentity`](super::ClusterIdentity).
     pub const IDENTITY: &str = "/api/v1/cluster/identity";
-    /// `GET` lists [`Users`](super::Users) (`after=`, or one by `name=` or `id=`); `POST` takes a
+    /// `GET` lists [`UserList`](super::UserList) (`after=`, or one by `name=` or `id=`); `POST` takes a
     /// [`Registration`](super::Registration).
     pub const USERS: &str = "/api/v1/users";
-    /// `POST`: a [`Rotation`](super::Rotation).
+    /// `POST`: a [`KeyRotation`](super::KeyRotation).
     pub const KEYS: &str = "/api/v1/users/keys";
     /// `POST`: an [`InvitationRequest`](super::InvitationRequest).
     pub const INVITATIONS: &str = "/api/v1/users/invitations";
     /// `DELETE`: expels the user.
     pub const USER: &str = "/api/v1/users/{user}";
-    /// `GET`: the caller's [`Images`](super::Images).
+    /// `GET`: the caller's [`ImageList`](super::ImageList).
     pub const IMAGES: &str = "/api/v1/images";
     /// `POST`: a [`RightsRequest`](super::RightsRequest).
     pub const RIGHTS: &str = "/api/v1/images/rights";
-    /// `POST`: a [`LookRequest`](super::LookRequest).
-    pub const LOOK: &str = "/api/v1/images/look";
+    /// `POST`: a [`RightsInfoRequest`](super::RightsInfoRequest).
+    pub const RIGHTS_INFO: &str = "/api/v1/images/look";
     /// `POST`: a [`HeaderRequest`](super::HeaderRequest).
     pub const HEADER: &str = "/api/v1/images/header";
 }
@@ -256,25 +265,25 @@ pub mod route {
 /// # Errors
 /// Returns a one-line description of the problem.
 pub fn parse_rights(text: &str) -> Result<Vec<(String, u64)>, String> {
-    use crate::protocol::rights::{MOST_RIGHTS, MOST_VIEWS};
-    use crate::units::parse::whole;
+    use crate::protocol::rights::{MAX_RIGHTS, MAX_VIEWS};
+    use crate::units::parse::integer_parser;
     let mut rights: Vec<(String, u64)> = Vec::new();
     for part in text.split([',', ';']).map(str::trim).filter(|part| !part.is_empty()) {
-        if rights.len() == MOST_RIGHTS {
-            return Err(format!("a picture has at most {MOST_RIGHTS} readers: name fewer"));
+        if rights.len() == MAX_RIGHTS {
+            return Err(format!("a picture has at most {MAX_RIGHTS} readers: name fewer"));
         }
-        let shown = part.escape_debug();
+        let escaped = part.escape_debug();
         let (name, views) = part
             .split_once('=')
-            .ok_or_else(|| format!("\"{shown}\" lacks a number of views, as in bob=3 or bob=1000"))?;
+            .ok_or_else(|| format!("\"{escaped}\" lacks a number of views, as in bob=3 or bob=1000"))?;
         let name = name.trim();
         if name.parse::<UserId>().is_err() {
             super::user::check_name(name)?;
         }
-        let views = whole(1..=MOST_VIEWS)(views).map_err(|_| {
-            format!("\"{shown}\" needs 1 to {MOST_VIEWS} views, and a comma before the next user, as in bob=3,carol=1")
+        let views = integer_parser(1..=MAX_VIEWS)(views).map_err(|_| {
+            format!("\"{escaped}\" needs 1 to {MAX_VIEWS} views, and a comma before the next user, as in bob=3,carol=1")
         })?;
-        if rights.iter().any(|(known, _)| known.to_lowercase() == name.to_lowercase()) {
+        if rights.iter().any(|(existing, _)| existing.to_lowercase() == name.to_lowercase()) {
             return Err(format!("\"{}\" is named twice", name.escape_debug()));
         }
         rights.push((name.to_owned(), views));
@@ -290,13 +299,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_are_parsed_and_invalid_ones_are_refused() {
+    fn rights_parse_and_invalid_input_is_rejected() {
         for text in ["bob=3,carol=1", "bob=3, carol=1", "bob=3; carol=1", " bob = 3 ;carol= 1;"] {
             assert_eq!(parse_rights(text).unwrap(), [("bob".to_owned(), 3), ("carol".to_owned(), 1)], "{text}");
         }
         assert!(parse_rights(&format!("{}=1", "0".repeat(64))).is_ok(), "an id");
-        let many = (0..65).map(|number| format!("user{number}=1")).collect::<Vec<_>>().join(",");
-        for wrong in [
+        let too_many = (0..65).map(|number| format!("user{number}=1")).collect::<Vec<_>>().join(",");
+        for invalid in [
             "",
             ",",
             "bob",
@@ -309,15 +318,15 @@ mod tests {
             "b b=1",
             "bob=1,Bob=2",
             "b\u{1b}=1",
-            &many,
+            &too_many,
         ] {
-            assert!(parse_rights(wrong).is_err(), "{wrong:?}");
+            assert!(parse_rights(invalid).is_err(), "{invalid:?}");
         }
     }
 
     /// A client that seals locally must not be able to choose the wrap's nonce.
     #[test]
-    fn a_header_request_cannot_choose_the_nonce() {
+    fn header_request_rejects_client_nonce() {
         let body =
             r#"{"payload_bytes":1,"media_type":"image/png","name":"a","rights":{},"data_key":"","image_nonce":"00"}"#;
         let error = serde_json::from_str::<HeaderRequest>(body).unwrap_err().to_string();

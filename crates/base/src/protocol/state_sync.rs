@@ -9,7 +9,7 @@ use crate::id::{Load, NodeId};
 use crate::protocol::status::Leadership;
 
 /// The line that a parent process writes to a node's stdin to end its simulated failure.
-pub const END_OF_FAILURE: &str = "recover";
+pub const RECOVER_COMMAND: &str = "recover";
 
 /// A Recovering node's request for the state it missed. Sent to the coordinator, or to any Active peer if no
 /// coordinator is known.
@@ -50,11 +50,11 @@ pub struct PlacementEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FailCommand {
-    /// How long the node ignores all communication, in milliseconds, from 1 to [`FailCommand::LONGEST`].
+    /// How long the node ignores all communication, in milliseconds, from 1 to [`FailCommand::MAX_DURATION`].
     pub duration_ms: u64,
 }
 
 impl FailCommand {
     /// Maximum duration of a requested or random failure: 10 minutes.
-    pub const LONGEST: Duration = Duration::from_secs(600);
+    pub const MAX_DURATION: Duration = Duration::from_secs(600);
 }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{Incarnation, Load, LogPosition, NodeId, Term};
-use crate::protocol::cluster_version::Level;
-use crate::protocol::election_cause::Cause;
+use crate::protocol::cluster_version::ClusterVersion;
+use crate::protocol::election_cause::ElectionCause;
 use crate::protocol::forward_compat::{if_known, known_items};
 use crate::protocol::network_faults::LinkFault;
 
@@ -72,17 +72,19 @@ pub struct Leadership {
 
 /// Evidence that a node's data was rolled back to an older copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
-pub struct OldCopy {
+#[serde(rename = "OldCopy")]
+#[schema(as = OldCopy)]
+pub struct StaleData {
     /// The node's current last log position.
     pub has: LogPosition,
     /// The last log position that the node had acknowledged to the leader.
     pub had: LogPosition,
 }
 
-impl OldCopy {
+impl StaleData {
     /// Describes the problem and the recovery steps for the operator.
-    pub fn advice(&self, node: NodeId, address: &str) -> String {
-        let OldCopy { has, had } = self;
+    pub fn recovery_message(&self, node: NodeId, address: &str) -> String {
+        let StaleData { has, had } = self;
         format!(
             "node {node} has an older copy of its data (its log ends at {has}, and it had confirmed {had}), so it keeps out. Stop it, delete \
              the copy with `cloud-node reset {node} --yes`, start it, and take it in with `client members replace {node} {address}`"
@@ -103,11 +105,11 @@ pub struct NodeStatus {
     pub version: String,
     /// The cluster version known to the node. Releases that omit this field support only the oldest version.
     #[serde(default)]
-    pub level: Level,
+    pub level: ClusterVersion,
     /// The newest cluster version that the binary supports. An upgrade can be finished once every node supports a newer
     /// version than the cluster's.
     #[serde(default)]
-    pub newest_level: Level,
+    pub newest_level: ClusterVersion,
     /// Active, Failed, Recovering or Stopping.
     pub state: NodeState,
     /// Whether the node is in standby after a shutdown command. The process keeps running, but is inactive until it
@@ -119,7 +121,7 @@ pub struct NodeStatus {
     pub is_outsider: bool,
     /// Set if the node is excluded because its data is stale, for example after restoring a backup.
     #[serde(default)]
-    pub old_copy: Option<OldCopy>,
+    pub old_copy: Option<StaleData>,
     /// The nodes with lost or stale data, if the remaining members do not form a majority. Otherwise empty.
     #[serde(default)]
     pub lost_majority: Vec<NodeId>,
@@ -135,7 +137,7 @@ pub struct NodeStatus {
     pub without_quorum_ms: Option<u64>,
     /// The reason the coordinator was elected, once the election record has been replicated.
     #[serde(default, deserialize_with = "if_known")]
-    pub cause: Option<Cause>,
+    pub cause: Option<ElectionCause>,
     /// Load, in jobs per worker.
     pub load: Load,
     /// Number of image workers.
@@ -171,10 +173,10 @@ pub struct NodeStatus {
     pub faults: Vec<LinkFault>,
     /// Members with clock skew. Reported only by the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub wrong_clocks: Vec<WrongClock>,
+    pub wrong_clocks: Vec<ClockSkew>,
     /// Resource usage and limits.
     #[serde(default)]
-    pub resources: Resources,
+    pub resources: NodeResources,
     /// Warnings about current or imminent problems.
     #[serde(default, deserialize_with = "known_items", skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
@@ -185,7 +187,8 @@ pub struct NodeStatus {
 /// A node's resource usage and limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-pub struct Resources {
+#[schema(as = Resources)]
+pub struct NodeResources {
     /// Ledger size, in bytes.
     pub ledger_bytes: u64,
     /// Maximum ledger size, in bytes (`limits.ledger_mib`).
@@ -202,7 +205,7 @@ pub struct Resources {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Warning {
     /// The affected resource.
-    pub about: WarningAbout,
+    pub about: WarningKind,
     /// Human-readable description of the problem and its remedy.
     pub text: String,
     /// Time the warning was first raised, in Unix milliseconds.
@@ -212,7 +215,8 @@ pub struct Warning {
 /// The resource that a warning refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum WarningAbout {
+#[schema(as = WarningAbout)]
+pub enum WarningKind {
     /// The ledger is nearly full.
     Ledger,
     /// The disk is nearly full.
@@ -223,14 +227,16 @@ pub enum WarningAbout {
 
 /// Response body of `POST /api/v1/cluster/upgrade`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Upgraded {
+#[schema(as = Upgraded)]
+pub struct UpgradeResponse {
     /// The new cluster version.
-    pub level: Level,
+    pub level: ClusterVersion,
 }
 
 /// The response to a shutdown or restart command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct StandbyAnswer {
+#[schema(as = StandbyAnswer)]
+pub struct StandbyResponse {
     /// The node ID.
     pub node: NodeId,
     /// Whether the node was in standby before the command.
@@ -239,7 +245,8 @@ pub struct StandbyAnswer {
 
 /// A member whose clock differs significantly from the time agreed by the majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct WrongClock {
+#[schema(as = WrongClock)]
+pub struct ClockSkew {
     /// The node with the skewed clock.
     pub node: NodeId,
     /// Clock offset, in milliseconds. Positive if the clock is ahead, negative if it is behind.
@@ -247,14 +254,15 @@ pub struct WrongClock {
 }
 
 /// Formats the offset in the largest unit that yields a value of at least two.
-impl fmt::Display for WrongClock {
+impl fmt::Display for ClockSkew {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let WrongClock { node, ahead_ms } = *self;
+        let ClockSkew { node, ahead_ms } = *self;
         let seconds = (ahead_ms.unsigned_abs() + 500) / 1000;
         let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
-        let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "seconds"));
+        let (unit_secs, unit) =
+            units.into_iter().find(|(unit_secs, _)| seconds >= 2 * unit_secs).unwrap_or((1, "seconds"));
         let direction = if ahead_ms > 0 { "ahead" } else { "behind" };
-        write!(formatter, "the clock of node {node} is {} {unit} {direction}", (seconds + length / 2) / length)
+        write!(formatter, "the clock of node {node} is {} {unit} {direction}", (seconds + unit_secs / 2) / unit_secs)
     }
 }
 

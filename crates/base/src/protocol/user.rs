@@ -6,10 +6,10 @@ use utoipa::ToSchema;
 use crate::id::{UserId, UserKeyId, hexadecimal_id};
 
 /// Maximum user name length, in bytes.
-pub const NAME_LIMIT: usize = 64;
+pub const MAX_NAME_BYTES: usize = 64;
 
 /// Maximum difference between a request's signing time and its log entry's timestamp, in milliseconds: two minutes.
-pub const SIGNED_WITHIN_MS: u64 = 120_000;
+pub const MAX_SIGNATURE_SKEW_MS: u64 = 120_000;
 
 hexadecimal_id!(
     /// A public key.
@@ -26,17 +26,18 @@ hexadecimal_id!(
 );
 
 impl BodyHash {
-    pub fn of(body: &[u8]) -> BodyHash {
+    pub fn from_body(body: &[u8]) -> BodyHash {
         BodyHash(*blake3::hash(body).as_bytes())
     }
 }
 
 /// A timestamp in Unix milliseconds, according to the majority of the cluster's clocks unless the field specifies
 /// another clock. Used for expiry and signature checks. Elapsed time is measured with the ledger's
-/// [`Stamp`](crate::protocol::ledger::Stamp) instead.
+/// [`LedgerTime`](crate::protocol::ledger::LedgerTime) instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
-pub struct Date(pub u64);
+#[schema(as = Date)]
+pub struct UnixMillis(pub u64);
 
 /// A user's two public keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
@@ -69,11 +70,12 @@ impl UserKeys {
 /// The signature metadata stored in the log. The receiving node verifies the signature itself; `apply` checks that the
 /// keys are still current and that the request is recent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Signed {
+#[serde(rename = "Signed")]
+pub struct SignatureInfo {
     /// ID of the signing key.
     pub key: UserKeyId,
     /// Signing time, according to the signer's clock.
-    pub at: Date,
+    pub at: UnixMillis,
 }
 
 /// The authorization for a registration.
@@ -105,7 +107,7 @@ pub enum UserCommand {
         /// The hash of the secret.
         invitation: InvitationId,
         /// Expiry time.
-        until: Date,
+        until: UnixMillis,
     },
     /// Expels a user, so that all of their later requests are rejected. Administrators only.
     Expel { user: UserId },
@@ -113,7 +115,7 @@ pub enum UserCommand {
     Reset {
         user: UserId,
         /// Deadline for re-registering.
-        until: Date,
+        until: UnixMillis,
     },
 }
 
@@ -130,26 +132,26 @@ pub struct User {
     pub is_expelled: bool,
     /// The time an administrator reset the user's keys, if ever. Anyone sharing with this user should be warned.
     #[serde(default)]
-    pub reset: Option<Date>,
+    pub reset: Option<UnixMillis>,
 }
 
-/// Validates the recipient of a grant. `known` is the result of looking up `name_or_id` in the cluster.
+/// Validates the recipient of a grant. `found_user` is the result of looking up `name_or_id` in the cluster.
 ///
 /// # Errors
 /// Returns a one-line message if the user is unknown or expelled.
-pub fn reader(name_or_id: &str, known: Option<User>) -> Result<User, String> {
-    let shown = name_or_id.escape_debug();
-    match known {
+pub fn resolve_recipient(name_or_id: &str, found_user: Option<User>) -> Result<User, String> {
+    let escaped = name_or_id.escape_debug();
+    match found_user {
         Some(user) if user.is_expelled => Err(format!(
             "{} was expelled from the cluster, and opens nothing any more: name somebody else",
             user.name.escape_debug()
         )),
         Some(user) => Ok(user),
         None if name_or_id.parse::<UserId>().is_ok() => {
-            Err(format!("there is no user {shown}: `client users` shows who there is"))
+            Err(format!("there is no user {escaped}: `client users` shows who there is"))
         }
         None => Err(format!(
-            "there is no user {shown}: `client invite {shown}` lets them in, or `client register {shown}` on the cluster's own machine"
+            "there is no user {escaped}: `client invite {escaped}` lets them in, or `client register {escaped}` on the cluster's own machine"
         )),
     }
 }
@@ -160,22 +162,22 @@ pub fn reader(name_or_id: &str, known: Option<User>) -> Result<User, String> {
 /// Returns a one-line description of the problem.
 pub fn check_name(name: &str) -> Result<(), String> {
     // Allow only ASCII, because homoglyphs and invisible characters would enable impersonation.
-    let is_usual = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-' | '@' | '+');
-    let shown = name.escape_debug();
-    if name.is_empty() || name.len() > NAME_LIMIT {
-        return Err(format!("a user name has 1 to {NAME_LIMIT} bytes, \"{shown}\" has {}", name.len()));
+    let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '.' | '_' | '-' | '@' | '+');
+    let escaped = name.escape_debug();
+    if name.is_empty() || name.len() > MAX_NAME_BYTES {
+        return Err(format!("a user name has 1 to {MAX_NAME_BYTES} bytes, \"{escaped}\" has {}", name.len()));
     }
-    if let Some(letter) = name.chars().find(|letter| !is_usual(*letter)) {
+    if let Some(ch) = name.chars().find(|ch| !is_allowed(*ch)) {
         return Err(format!(
-            "a user name has the letters a to z, digits and . _ - @ +, but \"{shown}\" has \"{}\"",
-            letter.escape_debug()
+            "a user name has the letters a to z, digits and . _ - @ +, but \"{escaped}\" has \"{}\"",
+            ch.escape_debug()
         ));
     }
-    if !name.starts_with(|letter: char| letter.is_ascii_alphanumeric()) {
-        return Err(format!("a user name begins with a letter or a digit, \"{shown}\" does not"));
+    if !name.starts_with(|ch: char| ch.is_ascii_alphanumeric()) {
+        return Err(format!("a user name begins with a letter or a digit, \"{escaped}\" does not"));
     }
     if name.parse::<UserId>().is_ok() {
-        return Err(format!("\"{shown}\" is a user id: take a name that cannot be mistaken for one"));
+        return Err(format!("\"{escaped}\" is a user id: take a name that cannot be mistaken for one"));
     }
     Ok(())
 }
@@ -185,19 +187,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expelled_and_unknown_readers_cause_different_errors() {
+    fn expelled_and_unknown_recipients_have_distinct_errors() {
         let keys = UserKeys { signing: PublicKey([1; 32]), agreement: PublicKey([2; 32]) };
         let bob = User { id: keys.user(), name: "bob".to_owned(), keys, is_expelled: false, reset: None };
-        assert_eq!(reader("Bob", Some(bob.clone())), Ok(bob.clone()));
-        let expelled = reader("bob", Some(User { is_expelled: true, ..bob })).unwrap_err();
-        assert!(expelled.contains("bob was expelled") && !expelled.contains("register"), "{expelled}");
-        assert!(reader("eve", None).unwrap_err().contains("`client register eve`"));
-        let nobody = reader(&"0".repeat(64), None).unwrap_err();
-        assert!(!nobody.contains("register"), "nobody can register under an id: {nobody}");
+        assert_eq!(resolve_recipient("Bob", Some(bob.clone())), Ok(bob.clone()));
+        let expelled_error = resolve_recipient("bob", Some(User { is_expelled: true, ..bob })).unwrap_err();
+        assert!(
+            expelled_error.contains("bob was expelled") && !expelled_error.contains("register"),
+            "{expelled_error}"
+        );
+        assert!(resolve_recipient("eve", None).unwrap_err().contains("`client register eve`"));
+        let unknown_id_error = resolve_recipient(&"0".repeat(64), None).unwrap_err();
+        assert!(!unknown_id_error.contains("register"), "nobody can register under an id: {unknown_id_error}");
     }
 
     #[test]
-    fn ambiguous_and_misleading_names_are_refused() {
+    fn ambiguous_and_confusable_names_are_rejected() {
         for name in ["alice", "Bob7", "a.b-c_d@e+f"] {
             assert_eq!(check_name(name), Ok(()), "{name}");
         }

@@ -6,21 +6,21 @@ use std::time::Duration;
 const UNITS: [(u128, &str); 5] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
 
 /// Formats a number with the matching noun, e.g. `1 view` or `3 views`.
-pub fn count(number: u64, one: &str, more: &str) -> String {
-    format!("{number} {}", if number == 1 { one } else { more })
+pub fn pluralize(number: u64, singular: &str, plural: &str) -> String {
+    format!("{number} {}", if number == 1 { singular } else { plural })
 }
 
 /// Formats a list, e.g. `1, 2 and 3`. Returns an empty string for an empty list.
-pub fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub fn format_list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     match items.split_last() {
-        Some((last, before)) if !before.is_empty() => format!("{} and {last}", before.join(", ")),
+        Some((last, leading)) if !leading.is_empty() => format!("{} and {last}", leading.join(", ")),
         _ => items.concat(),
     }
 }
 
 /// Formats a byte size, e.g. `312 KiB`.
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     match bytes {
         0..1024 => format!("{bytes} B"),
         1024..1_048_576 => format!("{:.0} KiB", bytes as f64 / 1024.0),
@@ -31,11 +31,12 @@ pub fn size(bytes: u64) -> String {
 
 /// Formats a duration in the largest unit that divides it evenly, e.g. `30d`, `90s` or `500ms`. The output is also
 /// valid input.
-pub fn duration(time: Duration) -> String {
-    let milliseconds = time.as_millis();
-    let fits = |(length, _): &(u128, &str)| milliseconds >= *length && milliseconds.is_multiple_of(*length);
-    let (length, unit) = UNITS.into_iter().find(fits).unwrap_or((1, "ms"));
-    format!("{}{unit}", milliseconds / length)
+pub fn format_duration(duration: Duration) -> String {
+    let milliseconds = duration.as_millis();
+    let divides_evenly =
+        |(unit_ms, _): &(u128, &str)| milliseconds >= *unit_ms && milliseconds.is_multiple_of(*unit_ms);
+    let (unit_ms, unit) = UNITS.into_iter().find(divides_evenly).unwrap_or((1, "ms"));
+    format!("{}{unit}", milliseconds / unit_ms)
 }
 
 #[cfg(test)]
@@ -44,23 +45,23 @@ mod tests {
     use crate::units::parse;
 
     #[test]
-    fn only_one_takes_the_singular() {
-        assert_eq!([0, 1, 2].map(|views| count(views, "view", "views")), ["0 views", "1 view", "2 views"]);
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|views| pluralize(views, "view", "views")), ["0 views", "1 view", "2 views"]);
     }
 
     #[test]
-    fn the_last_item_of_a_list_follows_an_and() {
-        assert_eq!([&[][..], &[1], &[1, 2], &[1, 2, 3]].map(listed), ["", "1", "1 and 2", "1, 2 and 3"]);
+    fn last_list_item_is_joined_with_and() {
+        assert_eq!([&[][..], &[1], &[1, 2], &[1, 2, 3]].map(format_list), ["", "1", "1 and 2", "1, 2 and 3"]);
     }
 
     #[test]
     fn sizes_have_units() {
-        assert_eq!([12, 2048, 3_670_016, 3 << 30].map(size), ["12 B", "2 KiB", "3.5 MiB", "3.00 GiB"]);
+        assert_eq!([12, 2048, 3_670_016, 3 << 30].map(format_size), ["12 B", "2 KiB", "3.5 MiB", "3.00 GiB"]);
     }
 
     /// Users may copy a duration from an error message into a command.
     #[test]
-    fn written_durations_can_be_parsed() {
+    fn formatted_durations_round_trip() {
         for (milliseconds, text) in [
             (0, "0ms"),
             (500, "500ms"),
@@ -69,9 +70,9 @@ mod tests {
             (86_400_000, "1d"),
             (31_536_000_000, "365d"),
         ] {
-            let time = Duration::from_millis(milliseconds);
-            assert_eq!(duration(time), text);
-            assert_eq!(parse::duration(text), Ok(time));
+            let duration = Duration::from_millis(milliseconds);
+            assert_eq!(format_duration(duration), text);
+            assert_eq!(parse::parse_duration(text), Ok(duration));
         }
     }
 }

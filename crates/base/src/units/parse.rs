@@ -22,64 +22,64 @@ const SEPARATORS: [char; 7] = [',', ' ', '\'', '_', '’', '\u{a0}', '\u{202f}']
 ///
 /// # Errors
 /// Returns a one-line message that shows the expected syntax.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || {
-        let shown = text.escape_debug();
-        format!("\"{shown}\" is not a duration: use numbers with ms, s, m, h, d or w, as in 5s, 1.5h or 1h30m")
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || {
+        let escaped = text.escape_debug();
+        format!("\"{escaped}\" is not a duration: use numbers with ms, s, m, h, d or w, as in 5s, 1.5h or 1h30m")
     };
-    let (mut rest, mut milliseconds, mut last_unit) = (text.trim(), 0.0, f64::INFINITY);
+    let (mut rest, mut total_ms, mut last_unit) = (text.trim(), 0.0, f64::INFINITY);
     loop {
-        let number_ends = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.').ok_or_else(wrong)?;
-        let (number, behind) = rest.split_at(number_ends);
-        let behind = behind.trim_start();
-        let (name, behind) =
-            behind.split_at(behind.find(|letter: char| !letter.is_alphabetic()).unwrap_or(behind.len()));
-        let unit = unit(name).filter(|unit| *unit < last_unit).ok_or_else(wrong)?;
-        milliseconds += number.parse::<f64>().map_err(|_| wrong())? * unit;
-        (rest, last_unit) = (behind.trim_start(), unit);
+        let number_end = rest.find(|ch: char| !ch.is_ascii_digit() && ch != '.').ok_or_else(invalid)?;
+        let (number, remainder) = rest.split_at(number_end);
+        let remainder = remainder.trim_start();
+        let (name, remainder) =
+            remainder.split_at(remainder.find(|ch: char| !ch.is_alphabetic()).unwrap_or(remainder.len()));
+        let unit_ms = unit_millis(name).filter(|unit_ms| *unit_ms < last_unit).ok_or_else(invalid)?;
+        total_ms += number.parse::<f64>().map_err(|_| invalid())? * unit_ms;
+        (rest, last_unit) = (remainder.trim_start(), unit_ms);
         if rest.is_empty() {
-            return Duration::try_from_secs_f64(milliseconds / 1e3).map_err(|_| wrong());
+            return Duration::try_from_secs_f64(total_ms / 1e3).map_err(|_| invalid());
         }
     }
 }
 
-fn unit(name: &str) -> Option<f64> {
+fn unit_millis(name: &str) -> Option<f64> {
     // `M` could mean months, so single-character units are case-sensitive.
     let name = if name.len() > 1 { name.to_lowercase() } else { name.to_owned() };
-    UNITS.iter().find(|(_, names)| names.contains(&name.as_str())).map(|(milliseconds, _)| *milliseconds)
+    UNITS.iter().find(|(_, names)| names.contains(&name.as_str())).map(|(millis, _)| *millis)
 }
 
 /// Parses a number of milliseconds, given as a plain integer or a duration with units.
 ///
 /// # Errors
 /// Returns a one-line message that shows the expected syntax.
-pub fn milliseconds(text: &str) -> Result<u64, String> {
-    let plain = whole(0..=u64::MAX)(text);
-    plain.or_else(|_| duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+pub fn parse_millis(text: &str) -> Result<u64, String> {
+    let plain = integer_parser(0..=u64::MAX)(text);
+    plain.or_else(|_| parse_duration(text).map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Returns a parser for integers in `range`. It accepts `1000`, `1,000`, `1 000`, `1'000` and `1_000`. A period is
 /// rejected, because `1.000` means one in some locales and one thousand in others.
-pub fn whole<N>(range: RangeInclusive<N>) -> impl Fn(&str) -> Result<N, String> + Clone + Send + Sync + 'static
+pub fn integer_parser<N>(range: RangeInclusive<N>) -> impl Fn(&str) -> Result<N, String> + Clone + Send + Sync + 'static
 where
     N: FromStr + PartialOrd + Display + Clone + Send + Sync + 'static,
 {
     move |text| {
-        let number = digits(text.trim()).and_then(|digits| digits.parse().ok());
+        let number = strip_separators(text.trim()).and_then(|digits| digits.parse().ok());
         number.filter(|number| range.contains(number)).ok_or_else(|| {
-            let (shown, least, most) = (text.escape_debug(), range.start(), range.end());
-            format!("\"{shown}\" is not a whole number from {least} to {most}, written with digits only")
+            let (escaped, min, max) = (text.escape_debug(), range.start(), range.end());
+            format!("\"{escaped}\" is not a whole number from {min} to {max}, written with digits only")
         })
     }
 }
 
 /// Removes thousands separators. Returns `None` unless they delimit groups of three digits.
-fn digits(text: &str) -> Option<String> {
-    let Some((first, others)) = text.split_once(SEPARATORS) else { return Some(text.to_owned()) };
+fn strip_separators(text: &str) -> Option<String> {
+    let Some((first, rest)) = text.split_once(SEPARATORS) else { return Some(text.to_owned()) };
     let first_digits = first.trim_start_matches(['-', '+']);
-    let is_first_group = (1..=3).contains(&first_digits.len()) && !first_digits.starts_with('0');
-    let are_groups_of_three = others.split(SEPARATORS).all(|group| group.len() == 3 && group.parse::<u16>().is_ok());
-    (is_first_group && are_groups_of_three).then(|| text.replace(SEPARATORS, ""))
+    let is_valid_first_group = (1..=3).contains(&first_digits.len()) && !first_digits.starts_with('0');
+    let are_groups_of_three = rest.split(SEPARATORS).all(|group| group.len() == 3 && group.parse::<u16>().is_ok());
+    (is_valid_first_group && are_groups_of_three).then(|| text.replace(SEPARATORS, ""))
 }
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_parsed_in_every_common_form() {
+    fn common_duration_formats_parse() {
         for (text, seconds) in [
             ("5s", 5.0),
             ("500ms", 0.5),
@@ -102,12 +102,12 @@ mod tests {
             ("1w", 7.0 * 86_400.0),
             (".5s", 0.5),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_secs_f64(seconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs_f64(seconds)), "{text}");
         }
     }
 
     #[test]
-    fn invalid_and_ambiguous_durations_are_refused_with_an_example() {
+    fn invalid_duration_error_includes_example() {
         for text in [
             "",
             "5",
@@ -124,27 +124,27 @@ mod tests {
             "5s\u{1b}",
             "9999999999999999999999h",
         ] {
-            let error = duration(text).unwrap_err();
+            let error = parse_duration(text).unwrap_err();
             assert!(error.contains("as in 5s") && !error.contains('\u{1b}'), "{error}");
         }
     }
 
     #[test]
-    fn milliseconds_need_no_unit() {
-        assert_eq!(["50", "1,000", "50ms", "2 s"].map(milliseconds), [50, 1000, 50, 2000].map(Ok));
-        assert!(milliseconds("soon").is_err());
+    fn unit_is_optional_for_milliseconds() {
+        assert_eq!(["50", "1,000", "50ms", "2 s"].map(parse_millis), [50, 1000, 50, 2000].map(Ok));
+        assert!(parse_millis("soon").is_err());
     }
 
     #[test]
-    fn thousands_separators_are_accepted_and_ambiguous_numbers_are_refused() {
-        let count = whole(1..=2_000_000_u32);
+    fn thousands_separators_are_accepted_unless_ambiguous() {
+        let parse_count = integer_parser(1..=2_000_000_u32);
         for text in ["1234567", "1,234,567", "1 234 567", "1'234'567", "1_234_567", "+1234567", " 1234567 "] {
-            assert_eq!(count(text), Ok(1_234_567), "{text}");
+            assert_eq!(parse_count(text), Ok(1_234_567), "{text}");
         }
-        assert_eq!(whole(i64::MIN..=i64::MAX)("-1,000"), Ok(-1000));
+        assert_eq!(integer_parser(i64::MIN..=i64::MAX)("-1,000"), Ok(-1000));
         for text in ["", "0", "1.000", "1,00", "1,0000", "1000,000", "0,500", ",500", "1,", "1,+23", "2000001", "many"]
         {
-            let error = count(text).unwrap_err();
+            let error = parse_count(text).unwrap_err();
             assert!(error.contains("from 1 to 2000000"), "{text}: {error}");
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::backup::{Check, Description, route};
+use image_cloud_base::protocol::backup::{BackupMetadata, BackupVerifier, route};
 use reqwest::{Method, Response};
 use tokio::time::timeout;
 
@@ -11,56 +11,56 @@ use super::cluster::Cluster;
 use super::error::{AttemptError, ClientError};
 
 /// The download fails if the node sends no data for this long.
-const SILENCE: Duration = Duration::from_secs(25);
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A backup download in progress.
-pub struct Download {
+pub struct BackupDownload {
     response: Response,
-    check: Check,
+    verifier: BackupVerifier,
 }
 
 impl Cluster {
     /// Starts downloading a backup that includes everything committed so far.
-    pub async fn backup(&self) -> Result<Download, ClientError> {
-        let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{}", route::BACKUP));
-        let response = self.at_leader(build, async |response| Ok(response)).await?;
-        Ok(Download { response, check: Check::default() })
+    pub async fn backup(&self) -> Result<BackupDownload, ClientError> {
+        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}", route::BACKUP));
+        let response = self.call_leader(build, async |response| Ok(response)).await?;
+        Ok(BackupDownload { response, verifier: BackupVerifier::default() })
     }
 }
 
-impl Download {
+impl BackupDownload {
     /// Returns the next chunk, or `None` at the end of the backup.
     ///
     /// # Errors
     /// Fails if the connection is lost or times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
-        let piece = match timeout(SILENCE, self.response.chunk()).await {
-            Ok(piece) => piece.map_err(|error| self.failed(AttemptError::from_transport(&error)))?,
-            Err(_) => return Err(self.failed(AttemptError::Timeout(SILENCE))),
+        let chunk = match timeout(READ_TIMEOUT, self.response.chunk()).await {
+            Ok(chunk) => chunk.map_err(|error| self.client_error(AttemptError::from_transport(&error)))?,
+            Err(_) => return Err(self.client_error(AttemptError::Timeout(READ_TIMEOUT))),
         };
-        if let Some(piece) = &piece {
-            self.check.take(piece);
+        if let Some(chunk) = &chunk {
+            self.verifier.update(chunk);
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     /// Verifies the downloaded backup and returns its metadata.
     ///
     /// # Errors
     /// Fails if the backup is incomplete or corrupt.
-    pub fn finish(self) -> Result<Description, ClientError> {
-        let Download { response, check } = self;
-        let checked = check.finish();
-        checked
+    pub fn finish(self) -> Result<BackupMetadata, ClientError> {
+        let BackupDownload { response, verifier } = self;
+        let result = verifier.finish();
+        result
             .map(|(description, _)| description)
-            .map_err(|error| failed(&response, AttemptError::BadAnswer(error.to_string())))
+            .map_err(|error| exchange_error(&response, AttemptError::BadAnswer(error.to_string())))
     }
 
-    fn failed(&self, source: AttemptError) -> ClientError {
-        failed(&self.response, source)
+    fn client_error(&self, source: AttemptError) -> ClientError {
+        exchange_error(&self.response, source)
     }
 }
 
-fn failed(response: &Response, source: AttemptError) -> ClientError {
+fn exchange_error(response: &Response, source: AttemptError) -> ClientError {
     ClientError::Exchange { address: response.url().origin().ascii_serialization(), source }
 }

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::announcer::{Announcer, Index, WAITING_LIMIT, Waiting};
+use super::announcer::{ANNOUNCE_QUEUE_CAPACITY, Announcer, NodeIndex, PendingAnnouncement};
 use super::error::{AttemptError, ClientError};
 use super::http;
 use super::latency::MovingPercentile;
@@ -20,24 +20,24 @@ use super::settings::{ClientSettings, NodeAddress};
 /// A client for one cluster. Clones share the connection pool, announcers and per-node state.
 #[derive(Clone)]
 pub struct Cluster {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<ClientState>,
     /// The queue of each node's announcer. The announcers exit when the last clone is dropped.
-    pub(crate) announcers: Arc<[mpsc::Sender<Waiting>]>,
+    pub(crate) announcers: Arc<[mpsc::Sender<PendingAnnouncement>]>,
 }
 
 /// State shared by all clones of a [`Cluster`].
-pub(crate) struct Shared {
+pub(crate) struct ClientState {
     pub settings: Arc<ClientSettings>,
-    pub connections: reqwest::Client,
+    pub http: reqwest::Client,
     pub nodes: Vec<Arc<KnownNode>>,
-    pub uploads: Semaphore,
+    pub upload_permits: Semaphore,
     /// Latencies of recent image job attempts.
-    pub attempts: Mutex<MovingPercentile>,
-    pub generator: Mutex<StdRng>,
+    pub attempt_latencies: Mutex<MovingPercentile>,
+    pub rng: Mutex<StdRng>,
     /// URLs reported by peers for nodes that have moved or are not configured.
-    pub moved: Mutex<BTreeMap<NodeId, String>>,
+    pub discovered_urls: Mutex<BTreeMap<NodeId, String>>,
     /// The URL of the last known leader.
-    pub leader: Mutex<Option<String>>,
+    pub leader_url: Mutex<Option<String>>,
     /// Whether `on_wait` has been called.
     has_reported_wait: AtomicBool,
 }
@@ -53,48 +53,48 @@ impl Cluster {
             return Err(ClientError::NoNodes);
         }
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| ClientError::NoRuntime)?;
-        let connections = http::connections(&settings)?;
+        let http = http::build_http_client(&settings)?;
         let mut nodes = Vec::new();
         for node in &settings.nodes {
-            let checked: NodeAddress = node.url.parse()?;
-            if checked.url.starts_with("https:") && settings.credentials.authorities.is_empty() {
-                return Err(ClientError::NoAuthority { address: checked.url });
+            let address: NodeAddress = node.url.parse()?;
+            if address.url.starts_with("https:") && settings.credentials.authorities.is_empty() {
+                return Err(ClientError::NoAuthority { address: address.url });
             }
-            nodes.push(Arc::new(KnownNode::new(checked.url, node.node)));
+            nodes.push(Arc::new(KnownNode::new(address.url, node.node)));
         }
         let settings = Arc::new(settings);
-        let start = |(index, node): (Index, &Arc<KnownNode>)| {
-            let (sender, inbox) = mpsc::channel(WAITING_LIMIT);
-            let (connections, settings) = (connections.clone(), settings.clone());
-            runtime.spawn(Announcer { index, node: node.clone(), connections, settings, inbox }.run());
+        let spawn_announcer = |(index, node): (NodeIndex, &Arc<KnownNode>)| {
+            let (sender, queue) = mpsc::channel(ANNOUNCE_QUEUE_CAPACITY);
+            let (http, settings) = (http.clone(), settings.clone());
+            runtime.spawn(Announcer { index, node: node.clone(), http, settings, queue }.run());
             sender
         };
-        let announcers = nodes.iter().enumerate().map(start).collect();
-        let shared = Shared {
-            uploads: Semaphore::new(settings.upload_limit.max(1)),
-            attempts: Mutex::default(),
-            generator: Mutex::new(StdRng::seed_from_u64(settings.seed)),
-            moved: Mutex::default(),
-            leader: Mutex::default(),
+        let announcers = nodes.iter().enumerate().map(spawn_announcer).collect();
+        let shared = ClientState {
+            upload_permits: Semaphore::new(settings.upload_limit.max(1)),
+            attempt_latencies: Mutex::default(),
+            rng: Mutex::new(StdRng::seed_from_u64(settings.seed)),
+            discovered_urls: Mutex::default(),
+            leader_url: Mutex::default(),
             has_reported_wait: AtomicBool::new(false),
             settings,
-            connections,
+            http,
             nodes,
         };
         Ok(Cluster { shared: Arc::new(shared), announcers })
     }
 }
 
-impl Shared {
+impl ClientState {
     /// Reports why a request is waiting for the cluster, at most once per client.
-    pub fn tell_once(&self, why: &AttemptError) {
+    pub fn report_wait_once(&self, reason: &AttemptError) {
         if !self.has_reported_wait.swap(true, Ordering::Relaxed) {
-            (self.settings.on_wait)(&why.to_string());
+            (self.settings.on_wait)(&reason.to_string());
         }
     }
 
     /// Returns a random number in `[0, 1)`.
     pub fn random(&self) -> f64 {
-        self.generator.lock().random()
+        self.rng.lock().random()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::units::format::size;
+use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 
 /// The failure of a single attempt at one node.
@@ -37,7 +37,7 @@ pub enum AttemptError {
     #[error("unexpected answer: {0}")]
     BadAnswer(String),
     /// The response exceeds the client's size limit.
-    #[error("the answer takes {}, the limit is {}", size(*.have), size(*.limit))]
+    #[error("the answer takes {}, the limit is {}", format_size(*.have), format_size(*.limit))]
     AnswerTooLarge {
         /// The response size in bytes, as far as it is known.
         have: u64,
@@ -61,9 +61,9 @@ impl AttemptError {
     }
 
     /// Returns whether the same request may succeed on another node or at a later time.
-    pub fn is_worth_a_retry(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
-            AttemptError::Refused(problem) => problem.code.is_worth_a_retry(),
+            AttemptError::Refused(problem) => problem.code.is_retryable(),
             AttemptError::Status(status) => *status >= 500,
             AttemptError::AnswerTooLarge { .. } => false,
             _ => true,
@@ -71,7 +71,7 @@ impl AttemptError {
     }
 
     /// Returns whether the node may have applied the request despite this error.
-    pub(crate) fn leaves_open(&self) -> bool {
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
         match self {
             AttemptError::Refused(problem) => {
                 matches!(problem.code, ProblemCode::OutcomeUnknown | ProblemCode::Dropped | ProblemCode::Internal)
@@ -82,12 +82,12 @@ impl AttemptError {
     }
 
     /// Returns the problem code if the node rejected the request.
-    pub(crate) fn refusal(&self) -> Option<ProblemCode> {
+    pub(crate) fn problem_code(&self) -> Option<ProblemCode> {
         if let AttemptError::Refused(problem) = self { Some(problem.code) } else { None }
     }
 
     /// Returns whether the error identifies a specific cause, as opposed to a lack of response.
-    pub(crate) fn says_why(&self) -> bool {
+    pub(crate) fn is_diagnostic(&self) -> bool {
         matches!(self, AttemptError::Refused(_) | AttemptError::Certificate(_))
     }
 
@@ -100,7 +100,7 @@ impl AttemptError {
     }
 
     /// Returns whether the node is currently not serving, so that the next attempt should prefer another one.
-    pub(crate) fn speaks_against_the_node(&self) -> bool {
+    pub(crate) fn is_node_failure(&self) -> bool {
         match self {
             AttemptError::Refused(problem) => !matches!(problem.code, ProblemCode::Busy),
             AttemptError::NoNode => false,
@@ -133,7 +133,7 @@ fn root_cause(error: &dyn Error) -> String {
     cause.to_string()
 }
 
-/// The failure of a call to the cluster. Image jobs use [`RequestFailed`](crate::RequestFailed) instead.
+/// The failure of a call to the cluster. Image jobs use [`JobError`](crate::JobError) instead.
 #[derive(Clone, Debug, Error)]
 pub enum ClientError {
     #[error("no node is named: use --nodes 127.0.0.1:8001,127.0.0.1:8002, CLOUD_NODES or config/cluster.toml")]
@@ -174,9 +174,9 @@ impl ClientError {
     }
 
     /// Returns the problem code if a node rejected the request.
-    pub fn refusal(&self) -> Option<ProblemCode> {
+    pub fn problem_code(&self) -> Option<ProblemCode> {
         match self {
-            ClientError::Exchange { source, .. } => source.refusal(),
+            ClientError::Exchange { source, .. } => source.problem_code(),
             _ => None,
         }
     }
@@ -184,17 +184,17 @@ impl ClientError {
     /// Converts a retryable error into [`ProblemCode::OutcomeUnknown`]. Use this when an earlier attempt may have been
     /// applied, since the error describes only the last attempt. `retry_ids` describes the request IDs to reuse when
     /// retrying.
-    pub(crate) fn after_an_open_attempt(self, same: &str) -> Self {
-        let (address, said) = match self {
+    pub(crate) fn into_outcome_unknown(self, retry_ids: &str) -> Self {
+        let (address, cause) = match self {
             ClientError::Exchange { address, source }
-                if source.is_worth_a_retry() && source.refusal() != Some(ProblemCode::OutcomeUnknown) =>
+                if source.is_retryable() && source.problem_code() != Some(ProblemCode::OutcomeUnknown) =>
             {
                 (address, source.to_string())
             }
             ClientError::NobodyAnswers { addresses, .. } => (addresses, "no node answered".to_owned()),
             other => return other,
         };
-        let detail = format!("{said}; the request may have been done all the same: repeat it with {same}");
+        let detail = format!("{cause}; the request may have been done all the same: repeat it with {retry_ids}");
         let source = AttemptError::Refused(Box::new(Problem::new(ProblemCode::OutcomeUnknown, detail)));
         ClientError::Exchange { address, source }
     }

@@ -16,16 +16,16 @@ use super::error::{AttemptError, ClientError};
 use super::settings::ClientSettings;
 
 /// Maximum size of a JSON response.
-const JSON_LIMIT: u64 = 8 * 1024 * 1024;
+const MAX_JSON_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum size of an error response.
-const PROBLEM_LIMIT: u64 = 64 * 1024;
+const MAX_PROBLEM_BYTES: u64 = 64 * 1024;
 
 /// Builds the shared HTTP client. It bounds the number of idle connections and closes them after 30 s, before the
 /// node's 75 s idle timeout.
-pub(crate) fn connections(settings: &ClientSettings) -> Result<Client, ClientError> {
-    let setup = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
+pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, ClientError> {
+    let setup_error = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
     Client::builder()
-        .tls_backend_preconfigured(tls(&settings.credentials.authorities).map_err(|error| setup(&error))?)
+        .tls_backend_preconfigured(tls_config(&settings.credentials.authorities).map_err(|error| setup_error(&error))?)
         .http1_only()
         .user_agent(concat!("image-cloud/", env!("CARGO_PKG_VERSION")))
         .no_proxy()
@@ -35,14 +35,14 @@ pub(crate) fn connections(settings: &ClientSettings) -> Result<Client, ClientErr
         .pool_idle_timeout(Duration::from_secs(30))
         .pool_max_idle_per_host(128)
         .build()
-        .map_err(|error| setup(&error))
+        .map_err(|error| setup_error(&error))
 }
 
 /// Builds a TLS configuration that trusts only the given CAs.
-fn tls(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, rustls::Error> {
+fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientConfig, rustls::Error> {
     let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority.clone())?;
+    for certificate in ca_certs {
+        roots.add(certificate.clone())?;
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
@@ -56,7 +56,7 @@ pub(crate) async fn send(request: RequestBuilder) -> Result<Response, AttemptErr
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);
     }
-    let body = read_body(response, PROBLEM_LIMIT).await?;
+    let body = read_body(response, MAX_PROBLEM_BYTES).await?;
     match Problem::read(&body, status.as_u16()) {
         Ok(problem) => Err(AttemptError::Refused(Box::new(problem))),
         Err(_) => Err(AttemptError::Status(status.as_u16())),
@@ -65,7 +65,7 @@ pub(crate) async fn send(request: RequestBuilder) -> Result<Response, AttemptErr
 
 /// Sends a request and decodes the JSON response.
 pub(crate) async fn send_for_json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, AttemptError> {
-    json(send(request).await?).await
+    read_json(send(request).await?).await
 }
 
 pub(super) fn to_json(body: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, ClientError> {
@@ -73,20 +73,19 @@ pub(super) fn to_json(body: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, Clien
 }
 
 /// Decodes a JSON response.
-pub(crate) async fn json<T: DeserializeOwned>(answer: Response) -> Result<T, AttemptError> {
-    let body = read_body(answer, JSON_LIMIT).await?;
+pub(crate) async fn read_json<T: DeserializeOwned>(response: Response) -> Result<T, AttemptError> {
+    let body = read_body(response, MAX_JSON_BYTES).await?;
     serde_json::from_slice(&body).map_err(|error| AttemptError::BadAnswer(error.to_string()))
 }
 
 /// Reads a body of at most `limit` bytes into a buffer preallocated from `Content-Length`.
 pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Bytes, AttemptError> {
-    let announced = response.content_length();
-    let refuse_over_limit =
-        |have| if have > limit { Err(AttemptError::AnswerTooLarge { have, limit }) } else { Ok(()) };
-    refuse_over_limit(announced.unwrap_or_default())?;
-    let mut body = BytesMut::with_capacity(announced.unwrap_or_default() as usize);
+    let content_length = response.content_length();
+    let check_size = |have| if have > limit { Err(AttemptError::AnswerTooLarge { have, limit }) } else { Ok(()) };
+    check_size(content_length.unwrap_or_default())?;
+    let mut body = BytesMut::with_capacity(content_length.unwrap_or_default() as usize);
     while let Some(chunk) = response.chunk().await.map_err(|error| AttemptError::from_transport(&error))? {
-        refuse_over_limit(body.len() as u64 + chunk.len() as u64)?;
+        check_size(body.len() as u64 + chunk.len() as u64)?;
         body.extend_from_slice(&chunk);
     }
     Ok(body.freeze())

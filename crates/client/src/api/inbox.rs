@@ -1,12 +1,14 @@
 //! Inbox API: view requests and image offers.
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::{LETTERS_LIMIT, Letter, LetterAnswer, LetterRequest, Letters, route};
+use image_cloud_base::protocol::inbox::{
+    InboxItem, InboxPage, InboxRequest, InboxResponse, MAX_INBOX_PAGE_SIZE, route,
+};
 use reqwest::Method;
 
 use super::cluster::Cluster;
 use super::error::ClientError;
-use super::signer::{Signer, fresh_id};
+use super::signer::{Signer, new_request_id};
 
 impl Cluster {
     /// Creates an inbox item or responds to one.
@@ -14,36 +16,36 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) if the item
     /// already has a different response.
-    pub async fn write_letter(
+    pub async fn send_inbox_request(
         &self,
         signer: &Signer,
         id: RequestId,
-        request: &LetterRequest,
-    ) -> Result<LetterAnswer, ClientError> {
-        self.post_signed(signer, id, route::LETTERS, request).await
+        request: &InboxRequest,
+    ) -> Result<InboxResponse, ClientError> {
+        self.post_signed(signer, id, route::INBOX, request).await
     }
 
     /// Returns the signer's sent and received inbox items, oldest first.
-    pub async fn letters(&self, signer: &Signer) -> Result<Vec<Letter>, ClientError> {
-        let mut letters: Vec<Letter> = Vec::new();
+    pub async fn list_inbox(&self, signer: &Signer) -> Result<Vec<InboxItem>, ClientError> {
+        let mut items: Vec<InboxItem> = Vec::new();
         loop {
-            let page = self.letters_after(signer, letters.last().map_or(0, |last| last.number), LETTERS_LIMIT).await?;
+            let page = self.inbox_page(signer, items.last().map_or(0, |last| last.number), MAX_INBOX_PAGE_SIZE).await?;
             let is_last = !page.more || page.letters.is_empty();
-            letters.extend(page.letters);
+            items.extend(page.letters);
             if is_last {
-                return Ok(letters);
+                return Ok(items);
             }
         }
     }
 
     /// Returns the signer's inbox item with the given number, if any.
-    pub async fn letter(&self, signer: &Signer, number: u64) -> Result<Option<Letter>, ClientError> {
-        let page = self.letters_after(signer, number.saturating_sub(1), 1).await?;
-        Ok(page.letters.into_iter().next().filter(|letter| letter.number == number))
+    pub async fn inbox_item(&self, signer: &Signer, number: u64) -> Result<Option<InboxItem>, ClientError> {
+        let page = self.inbox_page(signer, number.saturating_sub(1), 1).await?;
+        Ok(page.letters.into_iter().next().filter(|item| item.number == number))
     }
 
-    async fn letters_after(&self, signer: &Signer, after: u64, limit: usize) -> Result<Letters, ClientError> {
-        let path = format!("{}?after={after}&limit={limit}", route::LETTERS);
-        self.signed(signer, fresh_id(), Method::GET, &path, Vec::new()).await
+    async fn inbox_page(&self, signer: &Signer, after: u64, limit: usize) -> Result<InboxPage, ClientError> {
+        let path = format!("{}?after={after}&limit={limit}", route::INBOX);
+        self.send_signed(signer, new_request_id(), Method::GET, &path, Vec::new()).await
     }
 }

@@ -7,10 +7,11 @@ use futures::future::join_all;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::kv::{
-    Batch, Bulk, BulkAnswer, BulkAnswers, BulkRequest, Listed, MOST_VALUE_BYTES, StateHash, Written, route,
+    Batch, BulkBody, BulkRequest, BulkResponse, BulkResult, ListResponse, MAX_VALUE_BYTES, StateHash, WriteResponse,
+    route,
 };
-use image_cloud_base::protocol::ledger::Stamp;
-use image_cloud_base::protocol::log_tail::LogEnd;
+use image_cloud_base::protocol::ledger::LedgerTime;
+use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::problem::ProblemCode;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::HeaderMap;
@@ -21,8 +22,8 @@ use tokio::time::timeout;
 use super::cluster::Cluster;
 use super::error::{AttemptError, ClientError};
 use super::http;
-use super::leader::{ATTEMPT, PATIENCE, Unanswered};
-use super::leader_search::Patience;
+use super::leader::{ATTEMPT_TIMEOUT, DEFAULT_TIMEOUTS, RetriesExhausted};
+use super::leader_search::AttemptTimeouts;
 use super::nodes::NodeReport;
 
 /// The consistency level of a read.
@@ -37,7 +38,7 @@ pub enum Consistency {
 
 /// A value with its revision metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
+pub struct VersionedValue {
     pub bytes: Bytes,
     /// The number of log entries that the response reflects.
     pub commit: u64,
@@ -50,18 +51,18 @@ pub struct Value {
     /// The number of writes to the key, including the one that created it.
     pub version: u64,
     /// The key's expiry time, if any.
-    pub expires: Option<Stamp>,
+    pub expires: Option<LedgerTime>,
 }
 
 /// The result of a key lookup, with the log position at which it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LookedUp {
-    /// The commit index of the response. See [`Value::commit`].
+pub struct KeyLookup {
+    /// The commit index of the response. See [`VersionedValue::commit`].
     pub commit: u64,
     /// The ledger's revision at that index.
     pub revision: u64,
     /// The value, if the key exists.
-    pub value: Option<Value>,
+    pub value: Option<VersionedValue>,
 }
 
 impl Cluster {
@@ -70,9 +71,9 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if an operation is rejected, or with [`ProblemCode::OutcomeUnknown`] if no
     /// attempt succeeded but one may have been applied.
-    pub async fn write(&self, id: RequestId, batch: &Batch) -> Result<Written, ClientError> {
-        let outcome = self.post_to_leader(route::KV, Some(id), http::to_json(batch)?).await;
-        outcome.map_err(|unanswered| unanswered.of_writes(&format!("--request-id {id}")))
+    pub async fn write(&self, id: RequestId, batch: &Batch) -> Result<WriteResponse, ClientError> {
+        let result = self.post_to_leader(route::KV, Some(id), http::to_json(batch)?).await;
+        result.map_err(|failure| failure.into_write_error(&format!("--request-id {id}")))
     }
 
     /// Sends several independent reads and writes in one request. The responses are returned together when the slowest
@@ -80,13 +81,13 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`ClientError`] only if the request as a whole fails. Individual errors appear in the responses, and
-    /// [retryable](ProblemCode::is_worth_a_retry) ones can be resent with the same IDs.
-    pub async fn bulk(&self, requests: Vec<BulkRequest>) -> Result<Vec<BulkAnswer>, ClientError> {
+    /// [retryable](ProblemCode::is_retryable) ones can be resent with the same IDs.
+    pub async fn bulk(&self, requests: Vec<BulkRequest>) -> Result<Vec<BulkResult>, ClientError> {
         let has_writes = requests.iter().any(|request| matches!(request, BulkRequest::Write { .. }));
-        let outcome = self.post_to_leader(route::BULK, None, http::to_json(&Bulk { requests })?).await;
-        outcome.map(|answered: BulkAnswers| answered.answers).map_err(|unanswered| match has_writes {
-            true => unanswered.of_writes("the same ids"),
-            false => unanswered.error,
+        let result = self.post_to_leader(route::BULK, None, http::to_json(&BulkBody { requests })?).await;
+        result.map(|response: BulkResponse| response.answers).map_err(|failure| match has_writes {
+            true => failure.into_write_error("the same ids"),
+            false => failure.error,
         })
     }
 
@@ -96,9 +97,9 @@ impl Cluster {
         path: &str,
         id: Option<RequestId>,
         body: Vec<u8>,
-    ) -> Result<T, Unanswered> {
+    ) -> Result<T, RetriesExhausted> {
         let build = |base: &str| {
-            let request = self.unsigned(Method::POST, &format!("{base}{path}"));
+            let request = self.unsigned_request(Method::POST, &format!("{base}{path}"));
             let request = request.header("content-type", "application/json").body(body.clone());
             match id {
                 Some(id) => request.header(job_route::REQUEST_ID, id.to_string()),
@@ -106,51 +107,54 @@ impl Cluster {
             }
         };
         // Allow 1 ms extra per KiB. A large body takes longer to send, and every retry would write it to the log again.
-        let for_bytes = Duration::from_millis(body.len() as u64 >> 10);
-        let patience = Patience { first: PATIENCE.first + for_bytes, later: PATIENCE.later + for_bytes };
-        self.at_leader_within(patience, build, http::json).await
+        let transfer_time = Duration::from_millis(body.len() as u64 >> 10);
+        let timeouts = AttemptTimeouts {
+            initial: DEFAULT_TIMEOUTS.initial + transfer_time,
+            extended: DEFAULT_TIMEOUTS.extended + transfer_time,
+        };
+        self.call_leader_with_timeouts(timeouts, build, http::read_json).await
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
-    pub async fn get_key(&self, key: &str, consistency: Consistency) -> Result<Option<Value>, ClientError> {
+    pub async fn get_key(&self, key: &str, consistency: Consistency) -> Result<Option<VersionedValue>, ClientError> {
         Ok(self.look_up(key, consistency).await?.value)
     }
 
     /// Like [`get_key`](Self::get_key), but also returns the commit index and revision of the read, even if the key
     /// does not exist.
-    pub async fn look_up(&self, key: &str, consistency: Consistency) -> Result<LookedUp, ClientError> {
-        let Some(path) = route::of_key(key) else { return self.look_up_in_list(key, consistency).await };
+    pub async fn look_up(&self, key: &str, consistency: Consistency) -> Result<KeyLookup, ClientError> {
+        let Some(path) = route::key_to_path(key) else { return self.look_up_in_list(key, consistency).await };
         let path = format!("{path}{}", stale_query(consistency, '?'));
-        let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{path}"));
-        match self.at_leader(build, value_of).await {
-            Ok(value) => Ok(LookedUp { commit: value.commit, revision: value.revision, value: Some(value) }),
+        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
+        match self.call_leader(build, parse_value).await {
+            Ok(value) => Ok(KeyLookup { commit: value.commit, revision: value.revision, value: Some(value) }),
             Err(ClientError::Exchange { source: AttemptError::Refused(problem), .. })
                 if problem.code == ProblemCode::NotFound =>
             {
                 let (commit, revision) = (problem.commit.unwrap_or_default(), problem.revision.unwrap_or_default());
-                Ok(LookedUp { commit, revision, value: None })
+                Ok(KeyLookup { commit, revision, value: None })
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Looks up a key that cannot be expressed as a URL path ([`route::of_key`]) with a prefix scan, in which the key
+    /// Looks up a key that cannot be expressed as a URL path ([`route::key_to_path`]) with a prefix scan, in which the key
     /// itself sorts first.
-    async fn look_up_in_list(&self, key: &str, consistency: Consistency) -> Result<LookedUp, ClientError> {
-        let Listed { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
+    async fn look_up_in_list(&self, key: &str, consistency: Consistency) -> Result<KeyLookup, ClientError> {
+        let ListResponse { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
         let value = match items.into_iter().find(|item| item.key == key) {
             None => None,
-            Some(item) => Some(Value {
+            Some(item) => Some(VersionedValue {
                 bytes: item.bytes().map_err(ClientError::Setup)?.into(),
                 commit,
                 revision,
                 create_revision: item.create_revision,
                 mod_revision: item.mod_revision,
                 version: item.version,
-                expires: item.expires_unix_ms.map(Stamp),
+                expires: item.expires_unix_ms.map(LedgerTime),
             }),
         };
-        Ok(LookedUp { commit, revision, value })
+        Ok(KeyLookup { commit, revision, value })
     }
 
     /// Lists up to `limit` keys that start with `prefix`, in order, optionally resuming after the key `after`.
@@ -160,13 +164,13 @@ impl Cluster {
         after: Option<&str>,
         limit: usize,
         consistency: Consistency,
-    ) -> Result<Listed, ClientError> {
-        let coded = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let after = after.map_or(String::new(), |after| format!("&after={}", coded(after)));
+    ) -> Result<ListResponse, ClientError> {
+        let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+        let after = after.map_or(String::new(), |after| format!("&after={}", encode(after)));
         let stale = stale_query(consistency, '&');
-        let path = format!("{}?prefix={}&limit={limit}{after}{stale}", route::KV, coded(prefix));
-        let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{path}"));
-        self.at_leader(build, http::json).await
+        let path = format!("{}?prefix={}&limit={limit}{after}{stale}", route::KV, encode(prefix));
+        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
+        self.call_leader(build, http::read_json).await
     }
 
     /// Returns each node's address and the hash of its applied state. Queries the same nodes as
@@ -183,24 +187,24 @@ impl Cluster {
     /// Returns a one-line error message.
     pub async fn state_hash(&self, report: &NodeReport) -> Result<StateHash, String> {
         report.result.as_ref().map_err(String::clone)?;
-        let request = self.unsigned(Method::GET, &format!("{}{}", report.address, route::HASH));
-        let answer = timeout(ATTEMPT, http::send_for_json(request)).await;
-        answer.unwrap_or(Err(AttemptError::Timeout(ATTEMPT))).map_err(|error| error.to_string())
+        let request = self.unsigned_request(Method::GET, &format!("{}{}", report.address, route::HASH));
+        let result = timeout(ATTEMPT_TIMEOUT, http::send_for_json(request)).await;
+        result.unwrap_or(Err(AttemptError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
     }
 
     /// Returns each node's address and a description of its most recent log entries. Queries the same nodes as
     /// [`status`](Self::status).
-    pub async fn log_ends(&self, last: usize, all: bool) -> Vec<(String, Result<LogEnd, String>)> {
+    pub async fn log_tails(&self, limit: usize, include_all: bool) -> Vec<(String, Result<LogTail, String>)> {
         let reports = self.status().await;
-        let ends = join_all(reports.iter().map(|report| self.log_end(report, last, all))).await;
-        reports.into_iter().map(|report| report.address).zip(ends).collect()
+        let tails = join_all(reports.iter().map(|report| self.log_tail(report, limit, include_all))).await;
+        reports.into_iter().map(|report| report.address).zip(tails).collect()
     }
 
-    async fn log_end(&self, report: &NodeReport, last: usize, all: bool) -> Result<LogEnd, String> {
+    async fn log_tail(&self, report: &NodeReport, limit: usize, include_all: bool) -> Result<LogTail, String> {
         report.result.as_ref().map_err(String::clone)?;
-        let url = format!("{}{}?last={last}&all={all}", report.address, job_route::LOG);
-        let answer = timeout(ATTEMPT, http::send_for_json(self.unsigned(Method::GET, &url))).await;
-        answer.unwrap_or(Err(AttemptError::Timeout(ATTEMPT))).map_err(|error| error.to_string())
+        let url = format!("{}{}?last={limit}&all={include_all}", report.address, job_route::LOG);
+        let result = timeout(ATTEMPT_TIMEOUT, http::send_for_json(self.unsigned_request(Method::GET, &url))).await;
+        result.unwrap_or(Err(AttemptError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
     }
 }
 
@@ -211,21 +215,25 @@ fn stale_query(consistency: Consistency, separator: char) -> String {
     }
 }
 
-async fn value_of(response: Response) -> Result<Value, AttemptError> {
+async fn parse_value(response: Response) -> Result<VersionedValue, AttemptError> {
     let headers = response.headers().clone();
-    let bytes = http::read_body(response, MOST_VALUE_BYTES as u64).await?;
-    Ok(Value {
+    let bytes = http::read_body(response, MAX_VALUE_BYTES as u64).await?;
+    Ok(VersionedValue {
         bytes,
-        commit: number(&headers, route::COMMIT)?,
-        revision: number(&headers, route::REVISION)?,
-        create_revision: number(&headers, route::CREATE_REVISION)?,
-        mod_revision: number(&headers, route::MOD_REVISION)?,
-        version: number(&headers, route::VERSION)?,
-        expires: headers.contains_key(route::EXPIRES).then(|| number(&headers, route::EXPIRES)).transpose()?.map(Stamp),
+        commit: parse_u64_header(&headers, route::COMMIT)?,
+        revision: parse_u64_header(&headers, route::REVISION)?,
+        create_revision: parse_u64_header(&headers, route::CREATE_REVISION)?,
+        mod_revision: parse_u64_header(&headers, route::MOD_REVISION)?,
+        version: parse_u64_header(&headers, route::VERSION)?,
+        expires: headers
+            .contains_key(route::EXPIRES)
+            .then(|| parse_u64_header(&headers, route::EXPIRES))
+            .transpose()?
+            .map(LedgerTime),
     })
 }
 
-fn number(headers: &HeaderMap, name: &str) -> Result<u64, AttemptError> {
+fn parse_u64_header(headers: &HeaderMap, name: &str) -> Result<u64, AttemptError> {
     let value = headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok());
     value.ok_or_else(|| AttemptError::BadAnswer(format!("the header {name} is missing")))
 }

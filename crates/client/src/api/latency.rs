@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Number of samples in the window.
-const WINDOW: usize = 512;
+const WINDOW_SIZE: usize = 512;
 
 /// A ring buffer of the most recent latency samples.
 #[derive(Debug, Default)]
@@ -13,14 +13,14 @@ pub(crate) struct MovingPercentile {
 }
 
 impl MovingPercentile {
-    pub fn record(&mut self, took: Duration) {
-        let micros = took.as_micros() as u64;
-        if self.micros.len() < WINDOW {
+    pub fn record(&mut self, latency: Duration) {
+        let micros = latency.as_micros() as u64;
+        if self.micros.len() < WINDOW_SIZE {
             self.micros.push(micros);
         } else {
             self.micros[self.next] = micros;
         }
-        self.next = (self.next + 1) % WINDOW;
+        self.next = (self.next + 1) % WINDOW_SIZE;
     }
 
     /// Returns the nearest-rank 99th percentile, or `None` if there are no samples.
@@ -36,25 +36,25 @@ impl MovingPercentile {
 mod tests {
     use super::*;
 
-    fn window_of(millis: impl IntoIterator<Item = u64>) -> MovingPercentile {
+    fn window_with(millis: impl IntoIterator<Item = u64>) -> MovingPercentile {
         let mut window = MovingPercentile::default();
         millis.into_iter().for_each(|milliseconds| window.record(Duration::from_millis(milliseconds)));
         window
     }
 
     #[test]
-    fn the_percentile_is_the_nearest_rank() {
+    fn p99_uses_nearest_rank() {
         let p99 = |window: MovingPercentile| window.p99().map(|duration| duration.as_millis());
-        assert_eq!(p99(window_of([])), None);
-        assert_eq!(p99(window_of([7])), Some(7));
-        assert_eq!(p99(window_of(1..=100)), Some(99));
-        assert_eq!(p99(window_of(1..=200)), Some(198));
+        assert_eq!(p99(window_with([])), None);
+        assert_eq!(p99(window_with([7])), Some(7));
+        assert_eq!(p99(window_with(1..=100)), Some(99));
+        assert_eq!(p99(window_with(1..=200)), Some(198));
     }
 
     #[test]
-    fn old_observations_are_forgotten() {
-        let mut window = window_of([9_000; 100]);
-        (0..WINDOW).for_each(|_| window.record(Duration::from_millis(3)));
+    fn old_samples_are_evicted() {
+        let mut window = window_with([9_000; 100]);
+        (0..WINDOW_SIZE).for_each(|_| window.record(Duration::from_millis(3)));
         assert_eq!(window.p99(), Some(Duration::from_millis(3)));
     }
 }

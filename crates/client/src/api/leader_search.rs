@@ -8,79 +8,80 @@ use super::error::AttemptError;
 
 /// Per-attempt timeouts.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct AttemptTimeouts {
     /// The initial timeout. It is short, because a node that is briefly unresponsive usually stays that way.
-    pub first: Duration,
+    pub initial: Duration,
     /// The timeout after a redirect to an unresponsive node, or after all nodes have failed to respond.
-    pub later: Duration,
+    pub extended: Duration,
 }
 
 /// The outcome when every node has been excluded.
 #[derive(Clone, Debug)]
-pub enum End {
+pub enum SearchFailure {
     /// The node at this index returned a specific error, which is more informative than a timeout.
-    Refused(usize, AttemptError),
+    Rejected(usize, AttemptError),
     /// No node responded.
-    Silence,
+    NoResponse,
 }
 
 /// The leader discovery state for one request.
 #[derive(Debug)]
-pub struct Asking {
-    patience: Patience,
-    is_patient: bool,
+pub struct LeaderSearch {
+    timeouts: AttemptTimeouts,
+    use_extended_timeout: bool,
     /// For each node, the error that excluded it, if any.
-    ruled_out: Vec<Option<AttemptError>>,
-    next: usize,
+    exclusions: Vec<Option<AttemptError>>,
+    next_index: usize,
 }
 
-impl Asking {
-    pub fn new(nodes: usize, patience: Patience) -> Self {
-        Asking { patience, is_patient: false, ruled_out: vec![None; nodes], next: 0 }
+impl LeaderSearch {
+    pub fn new(node_count: usize, timeouts: AttemptTimeouts) -> Self {
+        LeaderSearch { timeouts, use_extended_timeout: false, exclusions: vec![None; node_count], next_index: 0 }
     }
 
     /// Returns the timeout for the next attempt.
-    pub fn attempt(&self) -> Duration {
-        if self.is_patient { self.patience.later } else { self.patience.first }
+    pub fn attempt_timeout(&self) -> Duration {
+        if self.use_extended_timeout { self.timeouts.extended } else { self.timeouts.initial }
     }
 
     /// Returns the index of the next node to try while the leader is unknown.
-    pub fn turn(&mut self) -> usize {
-        let nodes = self.ruled_out.len();
-        let in_turn = |step: usize| (self.next + step) % nodes;
-        let index = (0..nodes).map(in_turn).find(|index| self.ruled_out[*index].is_none()).unwrap_or(in_turn(0));
-        self.next = index + 1;
+    pub fn next_node(&mut self) -> usize {
+        let node_count = self.exclusions.len();
+        let candidate = |offset: usize| (self.next_index + offset) % node_count;
+        let index =
+            (0..node_count).map(candidate).find(|index| self.exclusions[*index].is_none()).unwrap_or(candidate(0));
+        self.next_index = index + 1;
         index
     }
 
     /// Handles a redirect to `leader`. If that node has already rejected the request, the redirect is stale and its
     /// error is returned. If it was unresponsive, switches to the extended timeout.
-    pub fn follow(&mut self, leader: usize) -> Option<AttemptError> {
-        let earlier = self.ruled_out[leader].clone()?;
-        self.is_patient |= earlier.refusal().is_none();
-        earlier.refusal().is_some().then_some(earlier)
+    pub fn on_redirect(&mut self, leader: usize) -> Option<AttemptError> {
+        let previous_error = self.exclusions[leader].clone()?;
+        self.use_extended_timeout |= previous_error.problem_code().is_none();
+        previous_error.problem_code().is_some().then_some(previous_error)
     }
 
     /// Records the result of an attempt. An error excludes the node.
-    pub fn heard(&mut self, node: usize, error: Option<AttemptError>) {
-        self.ruled_out[node] = error;
+    pub fn record_result(&mut self, node: usize, error: Option<AttemptError>) {
+        self.exclusions[node] = error;
     }
 
     /// Returns the failure once all nodes are excluded. If none returned a specific error and some merely exceeded the
     /// initial timeout, starts another round with the extended timeout instead.
-    pub fn end(&mut self) -> Option<End> {
-        if self.ruled_out.iter().any(Option::is_none) {
+    pub fn check_exhausted(&mut self) -> Option<SearchFailure> {
+        if self.exclusions.iter().any(Option::is_none) {
             return None;
         }
-        let errors = || self.ruled_out.iter().flatten();
-        if let Some((node, refused)) = errors().enumerate().find(|(_, error)| error.says_why()) {
-            return Some(End::Refused(node, refused.clone()));
+        let errors = || self.exclusions.iter().flatten();
+        if let Some((node, rejection)) = errors().enumerate().find(|(_, error)| error.is_diagnostic()) {
+            return Some(SearchFailure::Rejected(node, rejection.clone()));
         }
-        if self.is_patient || !errors().any(|error| matches!(error, AttemptError::Timeout(_))) {
-            return Some(End::Silence);
+        if self.use_extended_timeout || !errors().any(|error| matches!(error, AttemptError::Timeout(_))) {
+            return Some(SearchFailure::NoResponse);
         }
-        self.is_patient = true;
-        self.ruled_out.fill(None);
+        self.use_extended_timeout = true;
+        self.exclusions.fill(None);
         None
     }
 }
@@ -91,75 +92,75 @@ mod tests {
 
     use super::*;
 
-    const FIRST: Duration = Duration::from_millis(500);
-    const LATER: Duration = Duration::from_secs(2);
+    const INITIAL_TIMEOUT: Duration = Duration::from_millis(500);
+    const EXTENDED_TIMEOUT: Duration = Duration::from_secs(2);
 
-    fn three() -> Asking {
-        Asking::new(3, Patience { first: FIRST, later: LATER })
+    fn three_node_search() -> LeaderSearch {
+        LeaderSearch::new(3, AttemptTimeouts { initial: INITIAL_TIMEOUT, extended: EXTENDED_TIMEOUT })
     }
 
-    fn silent() -> Option<AttemptError> {
-        Some(AttemptError::Timeout(FIRST))
+    fn timeout_error() -> Option<AttemptError> {
+        Some(AttemptError::Timeout(INITIAL_TIMEOUT))
     }
 
-    fn no_quorum() -> Option<AttemptError> {
+    fn no_quorum_error() -> Option<AttemptError> {
         Some(AttemptError::Refused(Box::new(Problem::new(ProblemCode::NoQuorum, "no quorum"))))
     }
 
     #[test]
-    fn silent_nodes_are_asked_last() {
-        let mut asking = three();
-        assert_eq!(asking.turn(), 0);
+    fn unresponsive_nodes_are_tried_last() {
+        let mut search = three_node_search();
+        assert_eq!(search.next_node(), 0);
         // Node 0 redirected to node 1, which timed out.
-        asking.heard(1, silent());
-        assert_eq!([asking.turn(), asking.turn()], [2, 0]);
-        asking.heard(0, silent());
-        assert_eq!([asking.turn(), asking.turn()], [2, 2], "only node 2 is not ruled out");
+        search.record_result(1, timeout_error());
+        assert_eq!([search.next_node(), search.next_node()], [2, 0]);
+        search.record_result(0, timeout_error());
+        assert_eq!([search.next_node(), search.next_node()], [2, 2], "only node 2 is not ruled out");
     }
 
     #[test]
-    fn a_silent_node_that_is_named_as_leader_gets_more_time() {
-        let mut asking = three();
-        assert!(asking.follow(1).is_none());
-        assert_eq!(asking.attempt(), FIRST);
-        asking.heard(1, silent());
-        assert!(asking.follow(1).is_none());
-        assert_eq!(asking.attempt(), LATER);
+    fn redirect_to_unresponsive_node_extends_timeout() {
+        let mut search = three_node_search();
+        assert!(search.on_redirect(1).is_none());
+        assert_eq!(search.attempt_timeout(), INITIAL_TIMEOUT);
+        search.record_result(1, timeout_error());
+        assert!(search.on_redirect(1).is_none());
+        assert_eq!(search.attempt_timeout(), EXTENDED_TIMEOUT);
     }
 
     #[test]
-    fn the_refusal_of_a_node_outweighs_another_node_that_names_it_as_leader() {
-        let mut asking = three();
-        asking.heard(1, no_quorum());
-        assert_eq!(asking.follow(1).and_then(|error| error.refusal()), Some(ProblemCode::NoQuorum));
-        assert_eq!(asking.attempt(), FIRST);
+    fn rejection_takes_precedence_over_redirect() {
+        let mut search = three_node_search();
+        search.record_result(1, no_quorum_error());
+        assert_eq!(search.on_redirect(1).and_then(|error| error.problem_code()), Some(ProblemCode::NoQuorum));
+        assert_eq!(search.attempt_timeout(), INITIAL_TIMEOUT);
     }
 
     /// A slow network may need more than the initial timeout.
     #[test]
-    fn a_request_fails_only_after_all_nodes_had_the_later_limit() {
-        let mut asking = three();
-        (0..3).for_each(|node| asking.heard(node, silent()));
-        assert!(asking.end().is_none());
-        assert_eq!(asking.attempt(), LATER);
-        (0..3).for_each(|node| asking.heard(node, silent()));
-        assert!(matches!(asking.end(), Some(End::Silence)));
+    fn search_fails_only_after_extended_timeout_round() {
+        let mut search = three_node_search();
+        (0..3).for_each(|node| search.record_result(node, timeout_error()));
+        assert!(search.check_exhausted().is_none());
+        assert_eq!(search.attempt_timeout(), EXTENDED_TIMEOUT);
+        (0..3).for_each(|node| search.record_result(node, timeout_error()));
+        assert!(matches!(search.check_exhausted(), Some(SearchFailure::NoResponse)));
     }
 
     #[test]
-    fn one_report_of_no_quorum_is_believed_once_all_nodes_are_ruled_out() {
-        let mut asking = three();
-        asking.heard(0, silent());
-        asking.heard(2, no_quorum());
-        assert!(asking.end().is_none(), "node 1 is not ruled out");
-        asking.heard(1, silent());
-        assert!(matches!(asking.end(), Some(End::Refused(2, _))));
+    fn no_quorum_is_returned_once_all_nodes_are_excluded() {
+        let mut search = three_node_search();
+        search.record_result(0, timeout_error());
+        search.record_result(2, no_quorum_error());
+        assert!(search.check_exhausted().is_none(), "node 1 is not ruled out");
+        search.record_result(1, timeout_error());
+        assert!(matches!(search.check_exhausted(), Some(SearchFailure::Rejected(2, _))));
     }
 
     #[test]
-    fn closed_ports_end_the_request_at_once() {
-        let mut asking = three();
-        (0..3).for_each(|node| asking.heard(node, Some(AttemptError::Connection("refused".to_owned()))));
-        assert!(matches!(asking.end(), Some(End::Silence)));
+    fn connection_errors_fail_without_second_round() {
+        let mut search = three_node_search();
+        (0..3).for_each(|node| search.record_result(node, Some(AttemptError::Connection("refused".to_owned()))));
+        assert!(matches!(search.check_exhausted(), Some(SearchFailure::NoResponse)));
     }
 }

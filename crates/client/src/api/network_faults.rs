@@ -14,7 +14,7 @@ pub struct LinkFaults(BTreeMap<(NodeId, NodeId), LinkFault>);
 
 impl LinkFaults {
     /// Collects the active faults from status reports, skipping nodes that did not respond.
-    pub fn standing(reports: &[NodeReport]) -> LinkFaults {
+    pub fn from_reports(reports: &[NodeReport]) -> LinkFaults {
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
         let by_link =
             |node, faults: &[LinkFault]| faults.iter().map(|fault| ((node, fault.peer), *fault)).collect::<Vec<_>>();
@@ -46,7 +46,11 @@ impl LinkFaults {
     }
 
     /// Returns the faults to send to `node`.
-    pub fn of(&self, node: NodeId) -> Vec<LinkFault> {
-        self.0.iter().filter(|((at, _), fault)| *at == node && !fault.is_none()).map(|(_, fault)| *fault).collect()
+    pub fn for_node(&self, node: NodeId) -> Vec<LinkFault> {
+        self.0
+            .iter()
+            .filter(|((owner, _), fault)| *owner == node && !fault.is_none())
+            .map(|(_, fault)| *fault)
+            .collect()
     }
 }

@@ -5,28 +5,28 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::error::AttemptError;
 
 /// Maximum time for a placed job to appear in the node's reported load.
-const LOAD_DELAY: Duration = Duration::from_millis(50);
+const LOAD_REPORT_DELAY: Duration = Duration::from_millis(50);
 /// How long placements are retained. Longer than any announcement can hang.
-const PLACED_SPAN: Duration = Duration::from_secs(2);
+const PLACEMENT_WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of placements retained per node.
-const PLACED_LIMIT: usize = 4096;
+const MAX_TRACKED_PLACEMENTS: usize = 4096;
 
 /// A node's responsiveness to announcements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Health {
+pub(crate) enum NodeHealth {
     /// The node responds within the announce timeout.
-    Answers = 0,
+    Responsive = 0,
     /// The current announcement has exceeded the announce timeout.
-    Late = 1,
+    Slow = 1,
     /// The last announcement hung or its connection failed.
-    Silent = 2,
+    Unresponsive = 2,
 }
 
 pub(crate) struct KnownNode {
@@ -34,9 +34,9 @@ pub(crate) struct KnownNode {
     id: AtomicU64,
     health: AtomicU8,
     /// The error from the last query, or `None` if it succeeded.
-    pub failure: Mutex<Option<AttemptError>>,
+    pub last_error: Mutex<Option<AttemptError>>,
     /// Times of this client's recent job placements on the node, oldest first.
-    placed: Mutex<VecDeque<Moment>>,
+    placements: Mutex<VecDeque<MonotonicTime>>,
 }
 
 impl KnownNode {
@@ -45,9 +45,9 @@ impl KnownNode {
         KnownNode {
             url,
             id,
-            health: AtomicU8::new(Health::Answers as u8),
-            failure: Mutex::default(),
-            placed: Mutex::default(),
+            health: AtomicU8::new(NodeHealth::Responsive as u8),
+            last_error: Mutex::default(),
+            placements: Mutex::default(),
         }
     }
 
@@ -59,37 +59,39 @@ impl KnownNode {
         }
     }
 
-    pub fn learn_id(&self, id: NodeId) {
+    pub fn set_id(&self, id: NodeId) {
         self.id.store(u64::from(id.0), Ordering::Relaxed);
     }
 
-    pub fn health(&self) -> Health {
+    pub fn health(&self) -> NodeHealth {
         match self.health.load(Ordering::Relaxed) {
-            0 => Health::Answers,
-            1 => Health::Late,
-            _ => Health::Silent,
+            0 => NodeHealth::Responsive,
+            1 => NodeHealth::Slow,
+            _ => NodeHealth::Unresponsive,
         }
     }
 
-    pub fn set_health(&self, health: Health) {
+    pub fn set_health(&self, health: NodeHealth) {
         self.health.store(health as u8, Ordering::Relaxed);
     }
 
     /// Records that this client placed a job on the node.
-    pub fn place(&self, moment: Moment) {
-        let mut placed = self.placed.lock();
-        while placed.len() >= PLACED_LIMIT || placed.front().is_some_and(|&first| moment.since(first) > PLACED_SPAN) {
-            placed.pop_front();
+    pub fn record_placement(&self, placed_at: MonotonicTime) {
+        let mut placements = self.placements.lock();
+        while placements.len() >= MAX_TRACKED_PLACEMENTS
+            || placements.front().is_some_and(|&oldest| placed_at.since(oldest) > PLACEMENT_WINDOW)
+        {
+            placements.pop_front();
         }
-        placed.push_back(moment);
+        placements.push_back(placed_at);
     }
 
     /// Counts this client's jobs that may be missing from a load report requested at `queried_at`: those placed since
     /// then and those that were still in transit.
-    pub fn uncovered(&self, asked: Moment) -> u64 {
-        let placed = self.placed.lock();
-        let since = asked - LOAD_DELAY;
-        placed.iter().rev().take_while(|&&moment| moment >= since).count() as u64
+    pub fn unreported_jobs(&self, queried_at: MonotonicTime) -> u64 {
+        let placements = self.placements.lock();
+        let cutoff = queried_at - LOAD_REPORT_DELAY;
+        placements.iter().rev().take_while(|&&placed_at| placed_at >= cutoff).count() as u64
     }
 }
 
@@ -98,22 +100,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_count_until_the_reported_load_includes_them() {
+    fn jobs_are_counted_until_reported_in_load() {
         let node = KnownNode::new("http://127.0.0.1:1".into(), None);
         for milliseconds in [1000, 1090, 1100, 1200] {
-            node.place(Moment::from_millis(milliseconds));
+            node.record_placement(MonotonicTime::from_millis(milliseconds));
         }
-        assert_eq!(node.uncovered(Moment::from_millis(1000)), 4);
-        assert_eq!(node.uncovered(Moment::from_millis(1130)), 3, "placed 40 ms before: on its way");
-        assert_eq!(node.uncovered(Moment::from_millis(1300)), 0);
+        assert_eq!(node.unreported_jobs(MonotonicTime::from_millis(1000)), 4);
+        assert_eq!(node.unreported_jobs(MonotonicTime::from_millis(1130)), 3, "placed 40 ms before: on its way");
+        assert_eq!(node.unreported_jobs(MonotonicTime::from_millis(1300)), 0);
     }
 
     #[test]
-    fn old_placements_are_forgotten() {
+    fn old_placements_are_evicted() {
         let node = KnownNode::new("http://127.0.0.1:1".into(), None);
-        (0..100_000).for_each(|_| node.place(Moment::from_millis(5)));
-        assert_eq!(node.uncovered(Moment::default()), PLACED_LIMIT as u64);
-        node.place(Moment::from_millis(60_000));
-        assert_eq!(node.uncovered(Moment::default()), 1);
+        (0..100_000).for_each(|_| node.record_placement(MonotonicTime::from_millis(5)));
+        assert_eq!(node.unreported_jobs(MonotonicTime::default()), MAX_TRACKED_PLACEMENTS as u64);
+        node.record_placement(MonotonicTime::from_millis(60_000));
+        assert_eq!(node.unreported_jobs(MonotonicTime::default()), 1);
     }
 }

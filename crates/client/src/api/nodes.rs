@@ -69,85 +69,87 @@ impl fmt::Display for FailTarget {
 /// Returns the coordinator with the highest term reported by any node. Returns `None` if that coordinator itself
 /// reports that it has lost its quorum, which its remaining followers cannot detect.
 pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<Leadership> {
-    let named = statuses.iter().filter_map(|status| status.coordinator).max()?;
-    let denies = |status: &&NodeStatus| status.node == named.node && status.without_quorum_ms.is_some();
-    (!statuses.iter().any(denies)).then_some(named)
+    let coordinator = statuses.iter().filter_map(|status| status.coordinator).max()?;
+    let has_lost_quorum = |status: &&NodeStatus| status.node == coordinator.node && status.without_quorum_ms.is_some();
+    (!statuses.iter().any(has_lost_quorum)).then_some(coordinator)
 }
 
 impl Cluster {
     /// Queries the status of the configured nodes concurrently, and then of any further peers they report. The reports
     /// are returned in that order.
     pub async fn status(&self) -> Vec<NodeReport> {
-        let mut reports = self.status_of_configured().await;
-        let mut others = BTreeMap::new();
+        let mut reports = self.query_configured_nodes().await;
+        let mut advertised = BTreeMap::new();
         // A node that does not respond at its configured address may have moved, so retry at the address that its peers
         // report.
-        let answered: BTreeSet<NodeId> =
+        let responsive: BTreeSet<NodeId> =
             reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
         for report in &reports {
             // All nodes of a cluster use the same scheme.
             let scheme = report.address.split("://").next().unwrap_or("http");
             let peers = report.result.as_ref().map_or(&[][..], |status| &status.peers);
-            for peer in peers.iter().filter(|peer| !answered.contains(&peer.node)) {
+            for peer in peers.iter().filter(|peer| !responsive.contains(&peer.node)) {
                 if let Some(address) = &peer.address {
-                    others.entry(peer.node).or_insert_with(|| format!("{scheme}://{address}"));
+                    advertised.entry(peer.node).or_insert_with(|| format!("{scheme}://{address}"));
                 }
             }
         }
         // Peers may know the node ID of an unresponsive address.
         for report in reports.iter_mut().filter(|report| report.node.is_none()) {
-            report.node = others.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
-            let known = self.shared.nodes.iter().find(|known| known.url == report.address);
-            if let (Some(known), Some(node)) = (known, report.node) {
-                known.learn_id(node);
+            report.node = advertised.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
+            let known_node = self.shared.nodes.iter().find(|known_node| known_node.url == report.address);
+            if let (Some(known_node), Some(node)) = (known_node, report.node) {
+                known_node.set_id(node);
             }
         }
-        let ask = async |(node, address): (NodeId, String)| {
+        let query = async |(node, address): (NodeId, String)| {
             let result = self.get::<NodeStatus>(&address, route::STATUS).await.map_err(|error| error.to_string());
             NodeReport { address, node: Some(node), result }
         };
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
-        let others = others.into_iter().filter(|(_, address)| !tried.contains(address));
-        let found = join_all(others.map(ask)).await;
+        let advertised = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
+        let extra_reports = join_all(advertised.map(query)).await;
         // If a node is unresponsive at its configured address, keep only the report for its peer-reported address, even
         // if that query failed too.
-        let is_elsewhere = |report: &NodeReport| {
-            report.result.is_err() && report.node.is_some() && found.iter().any(|other| other.node == report.node)
+        let has_moved = |report: &NodeReport| {
+            report.result.is_err()
+                && report.node.is_some()
+                && extra_reports.iter().any(|other| other.node == report.node)
         };
-        reports.retain(|report| !is_elsewhere(report));
-        for report in found {
+        reports.retain(|report| !has_moved(report));
+        for report in extra_reports {
             if let (Some(node), Ok(_)) = (report.node, &report.result) {
-                self.shared.moved.lock().insert(node, report.address.clone());
+                self.shared.discovered_urls.lock().insert(node, report.address.clone());
             }
             reports.push(report);
         }
         reports
     }
 
-    async fn status_of_configured(&self) -> Vec<NodeReport> {
-        let ask = async |node: &KnownNode| {
+    async fn query_configured_nodes(&self) -> Vec<NodeReport> {
+        let query = async |node: &KnownNode| {
             let result = self.get::<NodeStatus>(&node.url, route::STATUS).await;
             if let Ok(status) = &result {
-                node.learn_id(status.node);
+                node.set_id(status.node);
             }
             NodeReport { address: node.url.clone(), node: node.id(), result: result.map_err(|error| error.to_string()) }
         };
-        join_all(self.shared.nodes.iter().map(|node| ask(node))).await
+        join_all(self.shared.nodes.iter().map(|node| query(node))).await
     }
 
     /// Returns as soon as any node responds, even with an error.
     ///
     /// # Errors
     /// Returns [`ClientError::NobodyAnswers`] if no node responds.
-    pub async fn anyone_answers(&self) -> Result<(), ClientError> {
-        let mut asking: FuturesUnordered<_> =
+    pub async fn ping_any(&self) -> Result<(), ClientError> {
+        let mut requests: FuturesUnordered<_> =
             self.shared.nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
-        while let Some(result) = asking.next().await {
+        while let Some(result) = requests.next().await {
             if matches!(result, Ok(_) | Err(AttemptError::Refused(_))) {
                 return Ok(());
             }
         }
-        Err(self.nobody_answers())
+        Err(self.unavailable_error())
     }
 
     /// Checks whether a node is ready to accept image jobs.
@@ -155,7 +157,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is unknown, unresponsive or not ready.
     pub async fn ready(&self, node: NodeId) -> Result<(), ClientError> {
-        self.health(node, route::READYZ).await
+        self.check_health(node, route::READYZ).await
     }
 
     /// Checks whether a node is also ready to serve reads, writes and views. Early releases report readiness only for
@@ -164,21 +166,21 @@ impl Cluster {
     /// # Errors
     /// See [`ready`](Cluster::ready).
     pub async fn ready_for_store(&self, node: NodeId) -> Result<(), ClientError> {
-        self.health(node, route::READYZ_FOR_STORE).await
+        self.check_health(node, route::READYZ_FOR_STORE).await
     }
 
-    async fn health(&self, node: NodeId, check: &str) -> Result<(), ClientError> {
-        let address = self.url_of(node).await?;
-        let request = self.unsigned(Method::GET, &format!("{address}{check}"));
-        let answer = self.within_query_timeout(http::send(request)).await;
-        answer.map(|_| ()).map_err(|source| ClientError::Exchange { address, source })
+    async fn check_health(&self, node: NodeId, path: &str) -> Result<(), ClientError> {
+        let address = self.node_url(node).await?;
+        let request = self.unsigned_request(Method::GET, &format!("{address}{path}"));
+        let result = self.with_query_timeout(http::send(request)).await;
+        result.map(|_| ()).map_err(|source| ClientError::Exchange { address, source })
     }
 
     /// Resolves a target to a node ID.
     ///
     /// # Errors
     /// Fails if the target is the coordinator and there is none.
-    pub async fn node_of(&self, target: FailTarget) -> Result<NodeId, ClientError> {
+    pub async fn resolve_target(&self, target: FailTarget) -> Result<NodeId, ClientError> {
         match target {
             FailTarget::Node(node) => Ok(node),
             FailTarget::Coordinator => Ok(self.coordinator().await?.node),
@@ -189,11 +191,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is unknown or no node responds.
-    pub async fn only(&self, node: NodeId) -> Result<Cluster, ClientError> {
-        let answers = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
-        let url = match self.at(node, answers).await {
+    pub async fn for_node(&self, node: NodeId) -> Result<Cluster, ClientError> {
+        let probe = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
+        let url = match self.call_node(node, probe).await {
             Ok(url) => url,
-            Err(_) => self.url_of(node).await?,
+            Err(_) => self.node_url(node).await?,
         };
         let nodes = vec![NodeAddress { node: Some(node), url }];
         Cluster::new(ClientSettings { nodes, ..self.shared.settings.as_ref().clone() })
@@ -204,9 +206,9 @@ impl Cluster {
     /// # Errors
     /// Fails if the target cannot be resolved, does not respond or rejects the command.
     pub async fn fail(&self, target: FailTarget, duration: Duration) -> Result<NodeId, ClientError> {
-        let node = self.node_of(target).await?;
+        let node = self.resolve_target(target).await?;
         let command = FailCommand { duration_ms: duration.as_millis() as u64 };
-        self.command(node, route::FAIL, &command).await?;
+        self.post_command(node, route::FAIL, &command).await?;
         Ok(node)
     }
 
@@ -215,37 +217,42 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is unknown, does not respond or rejects the command.
     pub async fn set_faults(&self, node: NodeId, faults: &[LinkFault]) -> Result<(), ClientError> {
-        self.command(node, route::FAULTS, faults).await
+        self.post_command(node, route::FAULTS, faults).await
     }
 
     /// Posts a command to one node.
-    async fn command<T: Serialize + ?Sized>(&self, node: NodeId, route: &str, command: &T) -> Result<(), ClientError> {
-        let body = http::to_json(command)?;
+    async fn post_command<T: Serialize + ?Sized>(
+        &self,
+        node: NodeId,
+        route: &str,
+        post_command: &T,
+    ) -> Result<(), ClientError> {
+        let body = http::to_json(post_command)?;
         let post = |url: String| {
-            let request = self.unsigned(Method::POST, &format!("{url}{route}"));
+            let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
             let request = request.header("content-type", "application/json").body(body.clone());
-            self.within_query_timeout(http::send(request))
+            self.with_query_timeout(http::send(request))
         };
-        self.at(node, post).await.map(drop)
+        self.call_node(node, post).await.map(drop)
     }
 
     /// Calls a node at its last known address. If the connection fails, looks up its current address from its peers and
     /// retries there.
-    pub(super) async fn at<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
+    pub(super) async fn call_node<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, AttemptError>>,
     {
-        let mut address = self.url_of(node).await?;
-        let mut answer = call(address.clone()).await;
-        if matches!(answer, Err(AttemptError::Connection(_))) {
+        let mut address = self.node_url(node).await?;
+        let mut result = call(address.clone()).await;
+        if matches!(result, Err(AttemptError::Connection(_))) {
             self.status().await;
-            let now_at = self.url_of(node).await?;
-            if now_at != address {
-                answer = call(now_at.clone()).await;
-                address = now_at;
+            let new_address = self.node_url(node).await?;
+            if new_address != address {
+                result = call(new_address.clone()).await;
+                address = new_address;
             }
         }
-        answer.map_err(|source| ClientError::Exchange { address, source })
+        result.map_err(|source| ClientError::Exchange { address, source })
     }
 
     /// Returns up to 1,024 of a node's events starting at number `since`, oldest first. To get more, call again with
@@ -254,7 +261,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is unknown, does not respond or rejects the request.
     pub async fn events(&self, node: NodeId, since: u64) -> Result<Vec<Event>, ClientError> {
-        self.at(node, |url| async move { self.events_at(&url, since).await }).await
+        self.call_node(node, |url| async move { self.events_at(&url, since).await }).await
     }
 
     /// Returns the confirmed coordinator with the highest term known to any node.
@@ -264,7 +271,7 @@ impl Cluster {
     pub async fn coordinator(&self) -> Result<Leadership, ClientError> {
         let reports = self.status().await;
         if reports.iter().all(|report| report.result.is_err()) {
-            return Err(self.nobody_answers());
+            return Err(self.unavailable_error());
         }
         let statuses: Vec<&NodeStatus> = reports.iter().filter_map(|report| report.result.as_ref().ok()).collect();
         confirmed_coordinator(&statuses).ok_or(ClientError::NoCoordinator)
@@ -272,8 +279,8 @@ impl Cluster {
 
     /// Returns the coordinator with the highest term reported by the configured nodes. Does not query other nodes or
     /// check that the coordinator still has a quorum.
-    pub async fn coordinator_by_their_word(&self) -> Option<Leadership> {
-        let reports = self.status_of_configured().await;
+    pub async fn reported_coordinator(&self) -> Option<Leadership> {
+        let reports = self.query_configured_nodes().await;
         reports.iter().filter_map(|report| report.result.as_ref().ok()?.coordinator).max()
     }
 
@@ -284,14 +291,14 @@ impl Cluster {
     pub async fn elections(&self) -> Result<Vec<ElectionResult>, ClientError> {
         let mut latest: Option<Vec<ElectionResult>> = None;
         for node in &self.shared.nodes {
-            if let Ok(known) = self.get_known::<ElectionResult>(&node.url, route::ELECTIONS).await {
-                let last = |list: &[ElectionResult]| list.last().map(|result| result.coordinator.term);
-                if latest.as_ref().is_none_or(|latest| last(latest) < last(&known)) {
-                    latest = Some(known);
+            if let Ok(history) = self.get_list_lenient::<ElectionResult>(&node.url, route::ELECTIONS).await {
+                let last_term = |list: &[ElectionResult]| list.last().map(|result| result.coordinator.term);
+                if latest.as_ref().is_none_or(|latest| last_term(latest) < last_term(&history)) {
+                    latest = Some(history);
                 }
             }
         }
-        latest.ok_or_else(|| self.nobody_answers())
+        latest.ok_or_else(|| self.unavailable_error())
     }
 
     /// Like [`events`](Self::events), for the node at `address`.
@@ -299,63 +306,67 @@ impl Cluster {
     /// # Errors
     /// Fails if the node does not respond or rejects the request.
     pub async fn events_at(&self, address: &str, since: u64) -> Result<Vec<Event>, AttemptError> {
-        self.get_known(address, &format!("{}?since={since}", route::EVENTS)).await
+        self.get_list_lenient(address, &format!("{}?since={since}", route::EVENTS)).await
     }
 
     /// Fetches a list, skipping items that this release cannot parse, since newer nodes may send new variants.
-    async fn get_known<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<Vec<T>, AttemptError> {
+    async fn get_list_lenient<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<Vec<T>, AttemptError> {
         let items: Vec<serde_json::Value> = self.get(address, path).await?;
         Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
     }
 
-    /// Returns the best error for a query that no node served: a [non-retryable error](Self::refusal) if there is one,
+    /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if there is one,
     /// then the response of an inactive node, and otherwise an error that lists all addresses.
-    pub fn nobody_answers(&self) -> ClientError {
-        let is_not_active = |(_, error): &(String, AttemptError)| error.refusal() == Some(ProblemCode::NotActive);
+    pub fn unavailable_error(&self) -> ClientError {
+        let is_not_active = |(_, error): &(String, AttemptError)| error.problem_code() == Some(ProblemCode::NotActive);
         let not_active = || {
-            Some(self.failures().find(is_not_active)?)
+            Some(self.last_errors().find(is_not_active)?)
                 .map(|(address, source)| ClientError::Exchange { address, source })
         };
-        let silence = || self.silence(self.failures().next().map(|(_, error)| error).as_ref());
-        self.refusal().or_else(not_active).unwrap_or_else(silence)
+        let unreachable = || self.unreachable_error(self.last_errors().next().map(|(_, error)| error).as_ref());
+        self.non_retryable_error().or_else(not_active).unwrap_or_else(unreachable)
     }
 
     /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
     /// this client.
-    pub fn refusal(&self) -> Option<ClientError> {
+    pub fn non_retryable_error(&self) -> Option<ClientError> {
         let is_final = |error: &AttemptError| match error {
-            AttemptError::Refused(problem) => !problem.code.is_worth_a_retry(),
-            error => error.says_why(),
+            AttemptError::Refused(problem) => !problem.code.is_retryable(),
+            error => error.is_diagnostic(),
         };
-        let (address, source) = self.failures().find(|(_, error)| is_final(error))?;
+        let (address, source) = self.last_errors().find(|(_, error)| is_final(error))?;
         Some(ClientError::Exchange { address, source })
     }
 
     /// Returns the URL and error of each node whose last query failed.
-    fn failures(&self) -> impl Iterator<Item = (String, AttemptError)> {
+    fn last_errors(&self) -> impl Iterator<Item = (String, AttemptError)> {
         self.shared.nodes.iter().filter_map(|node| {
-            let failure = node.failure.lock().clone()?;
-            Some((node.url.clone(), failure))
+            let error = node.last_error.lock().clone()?;
+            Some((node.url.clone(), error))
         })
     }
 
     /// Builds the error that lists all node addresses and one underlying cause.
-    pub(super) fn silence(&self, why: Option<&AttemptError>) -> ClientError {
+    pub(super) fn unreachable_error(&self, cause: Option<&AttemptError>) -> ClientError {
         let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
-        let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_here) {
+        let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
             true => "`cloud-node up` starts those of this directory; --nodes or CLOUD_NODES names others",
             false => "do they run, and can this machine reach them? If one has a new address, name it with --nodes",
         };
-        let why = why.map_or_else(|| "no connection".to_owned(), ToString::to_string);
+        let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
         ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }
     }
 
     /// Returns a node's URL, querying all nodes for their IDs if it is not known yet.
-    pub(super) async fn url_of(&self, node: NodeId) -> Result<String, ClientError> {
+    pub(super) async fn node_url(&self, node: NodeId) -> Result<String, ClientError> {
         let find = || {
-            let moved = self.shared.moved.lock().get(&node).cloned();
+            let moved = self.shared.discovered_urls.lock().get(&node).cloned();
             moved.or_else(|| {
-                self.shared.nodes.iter().find(|known| known.id() == Some(node)).map(|known| known.url.clone())
+                self.shared
+                    .nodes
+                    .iter()
+                    .find(|known_node| known_node.id() == Some(node))
+                    .map(|known_node| known_node.url.clone())
             })
         };
         if let Some(url) = find() {
@@ -366,7 +377,7 @@ impl Cluster {
             return Ok(url);
         }
         if reports.iter().all(|report| report.result.is_err()) {
-            return Err(self.nobody_answers());
+            return Err(self.unavailable_error());
         }
         let mut known: Vec<NodeId> = self.shared.nodes.iter().filter_map(|known| known.id()).collect();
         known.sort();
@@ -375,24 +386,24 @@ impl Cluster {
     }
 
     /// Builds a request that carries the client's credentials instead of a user's signature.
-    pub(super) fn unsigned(&self, method: Method, url: &str) -> RequestBuilder {
-        self.shared.settings.credentials.show(url, self.shared.connections.request(method, url))
+    pub(super) fn unsigned_request(&self, method: Method, url: &str) -> RequestBuilder {
+        self.shared.settings.credentials.apply(url, self.shared.http.request(method, url))
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, AttemptError> {
-        let request = self.unsigned(Method::GET, &format!("{url}{route}"));
-        let answer = self.within_query_timeout(http::send_for_json(request)).await;
+        let request = self.unsigned_request(Method::GET, &format!("{url}{route}"));
+        let result = self.with_query_timeout(http::send_for_json(request)).await;
         if let Some(node) = self.shared.nodes.iter().find(|node| node.url == url) {
-            *node.failure.lock() = answer.as_ref().err().cloned();
+            *node.last_error.lock() = result.as_ref().err().cloned();
         }
-        answer
+        result
     }
 
-    pub(super) async fn within_query_timeout<T>(
+    pub(super) async fn with_query_timeout<T>(
         &self,
-        exchange: impl Future<Output = Result<T, AttemptError>>,
+        request: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
-        let limit = self.shared.settings.query_timeout;
-        timeout(limit, exchange).await.unwrap_or(Err(AttemptError::Timeout(limit)))
+        let query_timeout = self.shared.settings.query_timeout;
+        timeout(query_timeout, request).await.unwrap_or(Err(AttemptError::Timeout(query_timeout)))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::invitation::{Fingerprint, InvitationLine};
+use image_cloud_base::protocol::invitation::{Fingerprint, InvitationCode};
 use image_cloud_base::protocol::job::route::LIVEZ;
 use parking_lot::Mutex;
 use reqwest::Client;
@@ -20,98 +20,100 @@ use super::error::{AttemptError, ClientError};
 use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 
 /// Timeout for each node. All nodes are contacted concurrently.
-const LIMIT: Duration = Duration::from_secs(3);
+const CA_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl ClientSettings {
     /// Builds settings for the cluster in an invitation, verifying its CA against the invitation's fingerprint.
     ///
     /// # Errors
     /// Fails if no node responds or the responding nodes belong to another cluster.
-    pub async fn invited(line: &InvitationLine) -> Result<ClientSettings, ClientError> {
-        let authority = find_authority(&line.nodes, line.authority).await?;
-        let nodes = line.nodes.iter().map(|address| NodeAddress { node: None, url: url_of(address) }).collect();
-        let credentials = ClientCredentials { authorities: vec![authority], ..ClientCredentials::default() };
+    pub async fn from_invitation(invitation: &InvitationCode) -> Result<ClientSettings, ClientError> {
+        let ca_cert = find_ca(&invitation.nodes, invitation.authority).await?;
+        let nodes =
+            invitation.nodes.iter().map(|address| NodeAddress { node: None, url: https_url(address) }).collect();
+        let credentials = ClientCredentials { authorities: vec![ca_cert], ..ClientCredentials::default() };
         Ok(ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) })
     }
 }
 
-fn url_of(address: &Address) -> String {
+fn https_url(address: &Address) -> String {
     format!("https://{address}")
 }
 
 /// Returns the CA certificate with the given fingerprint from the first node that presents it.
-async fn find_authority(nodes: &[Address], wanted: Fingerprint) -> Result<CertificateDer<'static>, ClientError> {
-    let ask = async |address: &Address| (url_of(address), authority_at(&url_of(address), wanted).await);
-    let mut asking: FuturesUnordered<_> = nodes.iter().map(ask).collect();
+async fn find_ca(nodes: &[Address], fingerprint: Fingerprint) -> Result<CertificateDer<'static>, ClientError> {
+    let fetch = async |address: &Address| (https_url(address), fetch_ca(&https_url(address), fingerprint).await);
+    let mut requests: FuturesUnordered<_> = nodes.iter().map(fetch).collect();
     let mut failures = Vec::new();
-    while let Some((address, answer)) = asking.next().await {
-        match answer {
-            Ok(authority) => return Ok(authority),
+    while let Some((address, result)) = requests.next().await {
+        match result {
+            Ok(ca_cert) => return Ok(ca_cert),
             Err(source) => failures.push((address, source)),
         }
     }
     // A certificate error is more informative than a connection error.
-    let answered = failures.iter().position(|(_, error)| matches!(error, AttemptError::Certificate(_)));
-    if let Some(index) = answered {
+    let mismatch = failures.iter().position(|(_, error)| matches!(error, AttemptError::Certificate(_)));
+    if let Some(index) = mismatch {
         let (address, source) = failures.swap_remove(index);
         return Err(ClientError::Exchange { address, source });
     }
     let why = failures.first().map_or_else(|| "it names no node".to_owned(), |(_, error)| error.to_string());
-    let addresses = nodes.iter().map(url_of).collect::<Vec<_>>().join(", ");
+    let addresses = nodes.iter().map(https_url).collect::<Vec<_>>().join(", ");
     let advice = "is this computer in the same network as the cluster, and does that run? The invitation stays good";
     Err(ClientError::NobodyAnswers { addresses, why, advice })
 }
 
-async fn authority_at(url: &str, wanted: Fingerprint) -> Result<CertificateDer<'static>, AttemptError> {
+async fn fetch_ca(url: &str, fingerprint: Fingerprint) -> Result<CertificateDer<'static>, AttemptError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let schemes = provider.signature_verification_algorithms.supported_schemes();
-    let search = Arc::new(Search { wanted, schemes, shown: Mutex::default() });
-    let failed = |error: &dyn std::fmt::Display| AttemptError::Connection(error.to_string());
+    let verifier = Arc::new(PinnedCaVerifier { fingerprint, schemes, matched_ca: Mutex::default() });
+    let connection_error = |error: &dyn std::fmt::Display| AttemptError::Connection(error.to_string());
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| failed(&error))?
+        .map_err(|error| connection_error(&error))?
         .dangerous()
-        .with_custom_certificate_verifier(search.clone())
+        .with_custom_certificate_verifier(verifier.clone())
         .with_no_client_auth();
-    let http = Client::builder().tls_backend_preconfigured(tls).no_proxy().timeout(LIMIT).build();
-    let answer = http.map_err(|error| failed(&error))?.get(format!("{url}{LIVEZ}")).send().await;
-    match (search.shown.lock().take(), answer) {
-        (Some(Some(authority)), _) => Ok(authority),
+    let http = Client::builder().tls_backend_preconfigured(tls).no_proxy().timeout(CA_FETCH_TIMEOUT).build();
+    let result = http.map_err(|error| connection_error(&error))?.get(format!("{url}{LIVEZ}")).send().await;
+    match (verifier.matched_ca.lock().take(), result) {
+        (Some(Some(ca_cert)), _) => Ok(ca_cert),
         (Some(None), _) => {
-            let why = "another cluster than that of the invitation answers there, and was told nothing: ask for a new invitation";
-            Err(AttemptError::Certificate(why.to_owned()))
+            let message = "another cluster than that of the invitation answers there, and was told nothing: ask for a new invitation";
+            Err(AttemptError::Certificate(message.to_owned()))
         }
         (None, Err(error)) => Err(AttemptError::from_transport(&error)),
-        (None, Ok(_)) => Err(failed(&"it shows no certificate")),
+        (None, Ok(_)) => Err(connection_error(&"it shows no certificate")),
     }
 }
 
 /// Looks for the pinned CA in the server's chain and then aborts the handshake. The fingerprint authenticates the
 /// certificate regardless of which server presents it. Later connections verify each node against that CA.
 #[derive(Debug)]
-struct Search {
-    wanted: Fingerprint,
+struct PinnedCaVerifier {
+    fingerprint: Fingerprint,
     schemes: Vec<SignatureScheme>,
     /// `None` until a chain is received, then the pinned CA if the chain contained it.
-    shown: Mutex<Option<Option<CertificateDer<'static>>>>,
+    matched_ca: Mutex<Option<Option<CertificateDer<'static>>>>,
 }
 
-fn enough<T>() -> Result<T, Error> {
+fn abort_handshake<T>() -> Result<T, Error> {
     Err(Error::General("only the certificates were wanted".to_owned()))
 }
 
-impl ServerCertVerifier for Search {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority = others.iter().find(|other| Fingerprint::of(other) == self.wanted);
-        *self.shown.lock() = Some(authority.map(|authority| authority.clone().into_owned()));
-        enough()
+        let ca_cert =
+            intermediates.iter().find(|certificate| Fingerprint::from_certificate(certificate) == self.fingerprint);
+        *self.matched_ca.lock() = Some(ca_cert.map(|ca_cert| ca_cert.clone().into_owned()));
+        abort_handshake()
     }
 
     fn verify_tls12_signature(
@@ -120,7 +122,7 @@ impl ServerCertVerifier for Search {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        enough()
+        abort_handshake()
     }
 
     fn verify_tls13_signature(
@@ -129,7 +131,7 @@ impl ServerCertVerifier for Search {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        enough()
+        abort_handshake()
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -15,7 +15,7 @@ use super::error::AttemptError;
 
 /// A responding node that holds the cluster's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Living {
+pub struct RunningNode {
     /// The node's URL.
     pub address: String,
     /// The node's ID, if it reported one.
@@ -25,13 +25,13 @@ pub struct Living {
 impl Cluster {
     /// Returns the configured nodes that are running with the data of `cluster` or of one of its `members`. Nodes are
     /// queried concurrently, and those that exceed the query timeout are treated as stopped.
-    pub async fn living(&self, cluster: ClusterId, members: &BTreeSet<MemberId>) -> Vec<Living> {
-        let ask = async |address: &String| {
+    pub async fn find_running_nodes(&self, cluster: ClusterId, members: &BTreeSet<MemberId>) -> Vec<RunningNode> {
+        let probe = async |address: &String| {
             let node = match self.get::<NodeStatus>(address, route::STATUS).await {
                 Ok(status) => {
                     let is_member = members.contains(&MemberId { node: status.node, incarnation: status.incarnation });
-                    let is_of_cluster = status.cluster_id == Some(cluster.to_string());
-                    (is_member || is_of_cluster).then_some(Some(status.node))
+                    let is_same_cluster = status.cluster_id == Some(cluster.to_string());
+                    (is_member || is_same_cluster).then_some(Some(status.node))
                 }
                 Err(AttemptError::Connection(_) | AttemptError::Timeout(_)) => None,
                 // The cluster ID is available even without the admin token, or when this client cannot parse the node's
@@ -39,11 +39,13 @@ impl Cluster {
                 Err(_) => match self.get::<ClusterIdentity>(address, sharing::route::IDENTITY).await {
                     Ok(identity) => (identity.cluster_id == cluster).then_some(None),
                     // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
-                    Err(error) => error.refusal().is_some_and(|why| why != ProblemCode::NoClusterId).then_some(None),
+                    Err(error) => {
+                        error.problem_code().is_some_and(|code| code != ProblemCode::NoClusterId).then_some(None)
+                    }
                 },
             };
-            node.map(|node| Living { address: address.clone(), node })
+            node.map(|node| RunningNode { address: address.clone(), node })
         };
-        join_all(self.shared.nodes.iter().map(|node| ask(&node.url))).await.into_iter().flatten().collect()
+        join_all(self.shared.nodes.iter().map(|node| probe(&node.url))).await.into_iter().flatten().collect()
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{
-    ADMIN_TOKEN_FILE, AUTHORITY_FILE, AdminToken, NodeSecrets, SecretsError, cluster_of_authority, read_certificates,
+    ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, NodeSecrets, SecretsError, cluster_name_from_ca, read_certificates,
 };
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::id::NodeId;
@@ -27,27 +27,27 @@ pub struct NodeAddress {
 }
 
 /// The port used when an address does not specify one.
-const PORT: u16 = 8001;
+const DEFAULT_PORT: u16 = 8001;
 
 impl FromStr for NodeAddress {
     type Err = ClientError;
 
-    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `PORT` (on this machine). The
+    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `DEFAULT_PORT` (on this machine). The
     /// scheme defaults to `http` for loopback addresses and `https` otherwise.
     fn from_str(text: &str) -> Result<Self, ClientError> {
         let text = text.trim();
-        let wrong = |reason: String| ClientError::BadAddress { address: text.to_owned(), reason };
-        let names_scheme = text.contains("://");
-        let full = if names_scheme { text.to_owned() } else { format!("http://{}", with_host_and_port(text)) };
-        let mut url = Url::parse(&full).map_err(|error| wrong(error.to_string()))?;
+        let invalid = |reason: String| ClientError::BadAddress { address: text.to_owned(), reason };
+        let has_scheme = text.contains("://");
+        let full_url = if has_scheme { text.to_owned() } else { format!("http://{}", with_host_and_port(text)) };
+        let mut url = Url::parse(&full_url).map_err(|error| invalid(error.to_string()))?;
         if !["http", "https"].contains(&url.scheme()) {
-            return Err(wrong(format!("nodes speak http and https, not {}", url.scheme())));
+            return Err(invalid(format!("nodes speak http and https, not {}", url.scheme())));
         }
         if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
-            return Err(wrong("only host and port are expected".into()));
+            return Err(invalid("only host and port are expected".into()));
         }
-        if !names_scheme && !is_loopback(&url) {
-            url = Url::parse(&full.replacen("http", "https", 1)).map_err(|error| wrong(error.to_string()))?;
+        if !has_scheme && !is_loopback(&url) {
+            url = Url::parse(&full_url.replacen("http", "https", 1)).map_err(|error| invalid(error.to_string()))?;
         }
         Ok(NodeAddress { node: None, url: url.as_str().trim_end_matches('/').to_owned() })
     }
@@ -55,13 +55,13 @@ impl FromStr for NodeAddress {
 
 impl NodeAddress {
     /// Returns the addresses of all nodes in a configuration.
-    pub fn configured(config: &ClusterConfig) -> Vec<NodeAddress> {
+    pub fn from_config(config: &ClusterConfig) -> Vec<NodeAddress> {
         let address = |node: &ConfiguredNode| NodeAddress { node: Some(node.id), url: config.url(node) };
         config.nodes.iter().map(address).collect()
     }
 
     /// Returns whether the node has a loopback address.
-    pub(super) fn is_here(&self) -> bool {
+    pub(super) fn is_local(&self) -> bool {
         Url::parse(&self.url).is_ok_and(|url| is_loopback(&url))
     }
 }
@@ -72,10 +72,10 @@ fn with_host_and_port(text: &str) -> String {
         return format!("127.0.0.1:{text}");
     }
     if text.parse::<Ipv6Addr>().is_ok() {
-        return format!("[{text}]:{PORT}");
+        return format!("[{text}]:{DEFAULT_PORT}");
     }
-    let behind_address = text.rsplit(']').next().unwrap_or(text);
-    if behind_address.contains(':') { text.to_owned() } else { format!("{text}:{PORT}") }
+    let after_ipv6_host = text.rsplit(']').next().unwrap_or(text);
+    if after_ipv6_host.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") }
 }
 
 fn is_loopback(url: &Url) -> bool {
@@ -140,21 +140,22 @@ impl ClientCredentials {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub fn found(config: &ClusterConfig, token: Option<&Path>, ca: Option<&Path>) -> Result<Self, SecretsError> {
-        let configured = |name| Some(config.secrets_directory().join(name)).filter(|path: &PathBuf| path.exists());
-        let token = token.map(Path::to_owned).or_else(|| configured(ADMIN_TOKEN_FILE));
-        let beside = || token.as_ref().map(|token| token.with_file_name(AUTHORITY_FILE)).filter(|path| path.exists());
-        let authority = ca.map(Path::to_owned).or_else(beside).or_else(|| configured(AUTHORITY_FILE));
-        let authorities = authority.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+    pub fn load(config: &ClusterConfig, token: Option<&Path>, ca: Option<&Path>) -> Result<Self, SecretsError> {
+        let configured_path = |name| Some(config.secrets_directory().join(name)).filter(|path: &PathBuf| path.exists());
+        let token = token.map(Path::to_owned).or_else(|| configured_path(ADMIN_TOKEN_FILE));
+        let ca_next_to_token =
+            || token.as_ref().map(|token| token.with_file_name(CA_CERT_FILE)).filter(|path| path.exists());
+        let ca_path = ca.map(Path::to_owned).or_else(ca_next_to_token).or_else(|| configured_path(CA_CERT_FILE));
+        let authorities = ca_path.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
         Ok(ClientCredentials {
-            cluster: authorities.first().and_then(cluster_of_authority),
+            cluster: authorities.first().and_then(cluster_name_from_ca),
             authorities,
             token: token.as_deref().map(AdminToken::read).transpose()?,
         })
     }
 
     /// Adds the expected cluster name and, if the connection is secure, the admin token to an unsigned request.
-    pub(crate) fn show(&self, url: &str, request: RequestBuilder) -> RequestBuilder {
+    pub(crate) fn apply(&self, url: &str, request: RequestBuilder) -> RequestBuilder {
         let request = match &self.cluster {
             Some(cluster) => request.header(CLUSTER, cluster),
             None => request,
@@ -191,7 +192,7 @@ impl ClientSettings {
             back_off_base: Duration::from_millis(20),
             back_off_cap: Duration::from_millis(500),
             upload_limit: 256,
-            answer_limit: Limits::default().file_bytes(),
+            answer_limit: Limits::default().max_file_bytes(),
             query_timeout: Duration::from_secs(1),
             seed,
             credentials: ClientCredentials::default(),
@@ -201,13 +202,13 @@ impl ClientSettings {
 
     /// Creates settings for a client that has access to the nodes' own secrets. The client knows every configured node
     /// and has admin access.
-    pub fn beside(config: &ClusterConfig, secrets: &NodeSecrets, seed: u64) -> Self {
+    pub fn from_node_secrets(config: &ClusterConfig, secrets: &NodeSecrets, seed: u64) -> Self {
         let credentials = ClientCredentials {
             authorities: vec![secrets.credentials.authority.clone()],
             token: Some(secrets.admin_token.clone()),
             cluster: Some(secrets.credentials.cluster.clone()),
         };
-        ClientSettings { credentials, ..ClientSettings::new(NodeAddress::configured(config), seed) }
+        ClientSettings { credentials, ..ClientSettings::new(NodeAddress::from_config(config), seed) }
     }
 }
 
@@ -216,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_with_and_without_the_scheme() {
+    fn address_parses_with_or_without_scheme() {
         for text in ["127.0.0.1:8001", "http://127.0.0.1:8001", "http://127.0.0.1:8001/", " 127.0.0.1:8001 "] {
             assert_eq!(text.parse::<NodeAddress>().unwrap().url, "http://127.0.0.1:8001", "{text}");
         }
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_parts_of_an_address_get_defaults() {
+    fn missing_address_parts_use_defaults() {
         for (text, url) in [
             ("localhost:8002", "http://localhost:8002"),
             ("localhost", "http://localhost:8001"),
@@ -244,10 +245,10 @@ mod tests {
     }
 
     #[test]
-    fn the_token_leaves_this_machine_only_over_tls() {
-        let token = Some(AdminToken::fresh().unwrap());
+    fn token_is_sent_only_over_tls_or_loopback() {
+        let token = Some(AdminToken::generate().unwrap());
         let credentials = ClientCredentials { token, ..ClientCredentials::default() };
-        for (url, shown) in [
+        for (url, is_sent) in [
             ("http://127.0.0.1:8001", true),
             ("http://[::1]:8001", true),
             ("http://localhost:8001", true),
@@ -256,13 +257,13 @@ mod tests {
             ("http://localhost.evil.example:8001", false),
             ("http://127.0.0.1.evil.example:8001", false),
         ] {
-            assert_eq!(credentials.token_for(url).is_some(), shown, "{url}");
+            assert_eq!(credentials.token_for(url).is_some(), is_sent, "{url}");
         }
         assert!(ClientCredentials::default().token_for("https://10.0.0.1:8001").is_none());
     }
 
     #[test]
-    fn an_invalid_address_is_quoted_in_the_error() {
+    fn invalid_address_is_quoted_in_error() {
         for text in ["", "ftp://127.0.0.1:8001", "127.0.0.1:8001/status", "127.0.0.1:99999", "99999", "http://a:1?x=1"]
         {
             let error = text.parse::<NodeAddress>().unwrap_err().to_string();

@@ -1,28 +1,28 @@
 //! Share link API.
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::LetterAnswer;
-use image_cloud_base::protocol::share_links::{LinkMade, LinkRequest, Links, route};
+use image_cloud_base::protocol::inbox::InboxResponse;
+use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList, route};
 use reqwest::Method;
 
 use super::cluster::Cluster;
 use super::error::ClientError;
-use super::signer::{Signer, fresh_id};
+use super::signer::{Signer, new_request_id};
 
 impl Cluster {
     /// Creates a share link for images owned by the signer.
-    pub async fn make_link(
+    pub async fn create_share_link(
         &self,
         signer: &Signer,
         id: RequestId,
-        request: &LinkRequest,
-    ) -> Result<LinkMade, ClientError> {
-        self.post_signed(signer, id, route::LINKS, request).await
+        request: &CreateShareLinkRequest,
+    ) -> Result<CreateShareLinkResponse, ClientError> {
+        self.post_signed(signer, id, route::SHARE_LINKS, request).await
     }
 
     /// Returns the signer's share links.
-    pub async fn picture_links(&self, signer: &Signer) -> Result<Links, ClientError> {
-        self.signed(signer, fresh_id(), Method::GET, route::LINKS, Vec::new()).await
+    pub async fn list_share_links(&self, signer: &Signer) -> Result<ShareLinkList, ClientError> {
+        self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
     }
 
     /// Revokes a share link.
@@ -30,7 +30,14 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem::ProblemCode::NotFound) if there is no
     /// link with this number.
-    pub async fn close_link(&self, signer: &Signer, number: u64) -> Result<LetterAnswer, ClientError> {
-        self.signed(signer, fresh_id(), Method::DELETE, &format!("{}?number={number}", route::LINKS), Vec::new()).await
+    pub async fn revoke_share_link(&self, signer: &Signer, number: u64) -> Result<InboxResponse, ClientError> {
+        self.send_signed(
+            signer,
+            new_request_id(),
+            Method::DELETE,
+            &format!("{}?number={number}", route::SHARE_LINKS),
+            Vec::new(),
+        )
+        .await
     }
 }

@@ -4,8 +4,8 @@ use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, HeaderAnswer, HeaderRequest, Images, Invitation, InvitationRequest, Look, LookRequest, OwnedImage,
-    Registration, RightsAnswer, RightsRequest, Rotation, UserChanged, Users, route,
+    ClusterIdentity, HeaderRequest, HeaderResponse, ImageList, Invitation, InvitationRequest, KeyRotation, OwnedImage,
+    Registration, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, UserChangeResponse, UserList, route,
 };
 use image_cloud_base::protocol::user::{BodyHash, User, UserKeys};
 use parking_lot::Mutex;
@@ -22,8 +22,8 @@ use super::signer::Signer;
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
     pub async fn identity(&self) -> Result<ClusterIdentity, ClientError> {
-        let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{}", route::IDENTITY));
-        self.at_leader(build, http::json).await
+        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}", route::IDENTITY));
+        self.call_leader(build, http::read_json).await
     }
 
     /// Returns all users, ordered by ID.
@@ -52,19 +52,19 @@ impl Cluster {
             Err(_) => format!("?name={}", utf8_percent_encode(name_or_id, NON_ALPHANUMERIC)),
         };
         match self.users_page(signer, id, &query).await {
-            Ok(found) => Ok(found.users.into_iter().next()),
-            Err(error) if error.refusal() == Some(ProblemCode::NotFound) => Ok(None),
+            Ok(page) => Ok(page.users.into_iter().next()),
+            Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn users_page(&self, signer: Option<&Signer>, id: RequestId, query: &str) -> Result<Users, ClientError> {
+    async fn users_page(&self, signer: Option<&Signer>, id: RequestId, query: &str) -> Result<UserList, ClientError> {
         let path = format!("{}{query}", route::USERS);
         match signer {
-            Some(signer) => self.signed(signer, id, Method::GET, &path, Vec::new()).await,
+            Some(signer) => self.send_signed(signer, id, Method::GET, &path, Vec::new()).await,
             None => {
-                let build = |base: &str| self.unsigned(Method::GET, &format!("{base}{path}"));
-                self.at_leader(build, http::json).await
+                let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
+                self.call_leader(build, http::read_json).await
             }
         }
     }
@@ -78,13 +78,18 @@ impl Cluster {
         signer: &Signer,
         id: RequestId,
         registration: &Registration,
-    ) -> Result<UserChanged, ClientError> {
+    ) -> Result<UserChangeResponse, ClientError> {
         self.post_signed(signer, id, route::USERS, registration).await
     }
 
     /// Replaces the signer's keys.
-    pub async fn rotate_keys(&self, signer: &Signer, id: RequestId, to: UserKeys) -> Result<UserChanged, ClientError> {
-        self.post_signed(signer, id, route::KEYS, &Rotation { to }).await
+    pub async fn rotate_keys(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        new_keys: UserKeys,
+    ) -> Result<UserChangeResponse, ClientError> {
+        self.post_signed(signer, id, route::KEYS, &KeyRotation { to: new_keys }).await
     }
 
     /// Creates an invitation that is valid for `ttl_ms` milliseconds and optionally restricted to one name. Requires
@@ -92,70 +97,77 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if the name is taken.
-    pub async fn invite(&self, id: RequestId, for_ms: u64, name: Option<&str>) -> Result<Invitation, ClientError> {
-        let body = to_json(&InvitationRequest { for_ms, name: name.map(str::to_owned) })?;
+    pub async fn invite(&self, id: RequestId, ttl_ms: u64, name: Option<&str>) -> Result<Invitation, ClientError> {
+        let body = to_json(&InvitationRequest { for_ms: ttl_ms, name: name.map(str::to_owned) })?;
         let build = |base: &str| {
-            let request = self.unsigned(Method::POST, &format!("{base}{}", route::INVITATIONS));
+            let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::INVITATIONS));
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
-        self.at_leader(build, http::json).await
+        self.call_leader(build, http::read_json).await
     }
 
     /// Removes a user from the cluster. Requires the admin token.
-    pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChanged, ClientError> {
+    pub async fn remove_user(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ClientError> {
         let path = route::USER.replace("{user}", &user.to_string());
-        let build =
-            |base: &str| self.unsigned(Method::DELETE, &format!("{base}{path}")).header(REQUEST_ID, id.to_string());
-        self.at_leader(build, http::json).await
+        let build = |base: &str| {
+            self.unsigned_request(Method::DELETE, &format!("{base}{path}")).header(REQUEST_ID, id.to_string())
+        };
+        self.call_leader(build, http::read_json).await
     }
 
     /// Allows a user who has lost their keys to register the same name again within a week. Requires the admin token.
-    pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChanged, ClientError> {
+    pub async fn reset_user_keys(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ClientError> {
         let path = route::USER.replace("{user}", &user.to_string());
-        let build =
-            |base: &str| self.unsigned(Method::POST, &format!("{base}{path}")).header(REQUEST_ID, id.to_string());
-        self.at_leader(build, http::json).await
+        let build = |base: &str| {
+            self.unsigned_request(Method::POST, &format!("{base}{path}")).header(REQUEST_ID, id.to_string())
+        };
+        self.call_leader(build, http::read_json).await
     }
 
     /// Performs an action on an image's rights, such as a view, a grant or a lease.
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Denied`] if the signer lacks permission.
-    pub async fn act(
+    pub async fn apply_rights_action(
         &self,
         signer: &Signer,
         id: RequestId,
         request: &RightsRequest,
-    ) -> Result<RightsAnswer, ClientError> {
+    ) -> Result<RightsResponse, ClientError> {
         self.post_signed(signer, id, route::RIGHTS, request).await
     }
 
-    /// Like [`act`](Self::act), but also returns the nodes that were tried, in order. The last one responded, and the
+    /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried, in order. The last one responded, and the
     /// earlier ones redirected or failed. Nodes with an unknown ID appear as `None`.
-    pub async fn act_traced(
+    pub async fn apply_rights_action_traced(
         &self,
         signer: &Signer,
         id: RequestId,
         request: &RightsRequest,
-    ) -> (Vec<Option<NodeId>>, Result<RightsAnswer, ClientError>) {
-        let asked = Mutex::new(Vec::new());
+    ) -> (Vec<Option<NodeId>>, Result<RightsResponse, ClientError>) {
+        let attempted_urls = Mutex::new(Vec::new());
         let body = match to_json(request) {
             Ok(body) => body,
             Err(error) => return (Vec::new(), Err(error)),
         };
-        let trace = |base: &str| asked.lock().push(base.to_owned());
-        let result = self.signed_traced(signer, id, (Method::POST, route::RIGHTS), body, trace).await;
-        let asked = asked.into_inner();
+        let trace = |base: &str| attempted_urls.lock().push(base.to_owned());
+        let result = self.send_signed_traced(signer, id, (Method::POST, route::RIGHTS), body, trace).await;
+        let attempted_urls = attempted_urls.into_inner();
         let node = |url: &String| self.shared.nodes.iter().find(|node| node.url == *url).and_then(|node| node.id());
-        (asked.iter().map(node).collect(), result)
+        (attempted_urls.iter().map(node).collect(), result)
     }
 
     /// Reads an image's rights without spending a view.
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Denied`] if the signer has no rights to the image.
-    pub async fn look(&self, signer: &Signer, id: RequestId, request: &LookRequest) -> Result<Look, ClientError> {
-        self.post_signed(signer, id, route::LOOK, request).await
+    pub async fn query_rights(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        request: &RightsInfoRequest,
+    ) -> Result<RightsInfo, ClientError> {
+        self.post_signed(signer, id, route::RIGHTS_INFO, request).await
     }
 
     /// Returns the signer's images that have a record in the ledger.
@@ -165,7 +177,7 @@ impl Cluster {
             let after = images.last().map(|last| last.image);
             let after = after.map_or(String::new(), |after: ImageId| format!("?after={after}"));
             let path = format!("{}{after}", route::IMAGES);
-            let page: Images = self.signed(signer, id, Method::GET, &path, Vec::new()).await?;
+            let page: ImageList = self.send_signed(signer, id, Method::GET, &path, Vec::new()).await?;
             let is_last = !page.more || page.images.is_empty();
             images.extend(page.images);
             if is_last {
@@ -180,7 +192,7 @@ impl Cluster {
         signer: &Signer,
         id: RequestId,
         request: &HeaderRequest,
-    ) -> Result<HeaderAnswer, ClientError> {
+    ) -> Result<HeaderResponse, ClientError> {
         self.post_signed(signer, id, route::HEADER, request).await
     }
 
@@ -191,11 +203,11 @@ impl Cluster {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
-        self.signed(signer, id, Method::POST, path, to_json(body)?).await
+        self.send_signed(signer, id, Method::POST, path, to_json(body)?).await
     }
 
     /// Sends a signed request. Retries reuse the request ID but get a fresh signature.
-    pub(super) async fn signed<T: DeserializeOwned>(
+    pub(super) async fn send_signed<T: DeserializeOwned>(
         &self,
         signer: &Signer,
         id: RequestId,
@@ -203,11 +215,11 @@ impl Cluster {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, ClientError> {
-        self.signed_traced(signer, id, (method, path), body, |_| {}).await
+        self.send_signed_traced(signer, id, (method, path), body, |_| {}).await
     }
 
-    /// Like [`signed`](Self::signed), but calls `trace` with the address of each node that is tried.
-    async fn signed_traced<T: DeserializeOwned>(
+    /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried.
+    async fn send_signed_traced<T: DeserializeOwned>(
         &self,
         signer: &Signer,
         id: RequestId,
@@ -215,10 +227,10 @@ impl Cluster {
         body: Vec<u8>,
         trace: impl Fn(&str),
     ) -> Result<T, ClientError> {
-        let hash = BodyHash::of(&body);
+        let hash = BodyHash::from_body(&body);
         let build = |base: &str| -> RequestBuilder {
             trace(base);
-            let request = self.shared.connections.request(method.clone(), format!("{base}{path}"));
+            let request = self.shared.http.request(method.clone(), format!("{base}{path}"));
             let request = request
                 .header("authorization", signer.authorization(method.as_str(), path, hash, id))
                 .header(REQUEST_ID, id.to_string());
@@ -228,6 +240,6 @@ impl Cluster {
                 request.header("content-type", "application/json").body(body.clone())
             }
         };
-        self.at_leader(build, http::json).await
+        self.call_leader(build, http::read_json).await
     }
 }

@@ -1,13 +1,13 @@
 //! Request signing. Each attempt is signed separately, because signatures expire after two minutes.
 
-use image_cloud_base::config::secrets::{SecretsError, random};
+use image_cloud_base::config::secrets::{SecretsError, random_bytes};
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
 use image_cloud_base::identity::{SignedRequest, UserSecret};
-use image_cloud_base::protocol::user::{BodyHash, Date, UserKeys};
+use image_cloud_base::protocol::user::{BodyHash, UnixMillis, UserKeys};
 use image_cloud_base::time::unix_millis;
 
 /// Generates a random request ID.
-pub fn fresh_id() -> RequestId {
+pub fn new_request_id() -> RequestId {
     RequestId(rand::random())
 }
 
@@ -28,8 +28,8 @@ impl Signer {
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
-    pub fn fresh(cluster: ClusterId) -> Result<Signer, SecretsError> {
-        let secret = UserSecret::from_bytes(&random()?);
+    pub fn generate(cluster: ClusterId) -> Result<Signer, SecretsError> {
+        let secret = UserSecret::from_bytes(&random_bytes()?);
         Ok(Signer::new(cluster, secret.public().user(), secret))
     }
 
@@ -47,7 +47,7 @@ impl Signer {
     /// string, encoded as it is sent.
     pub fn authorization(&self, method: &str, path: &str, body: BodyHash, id: RequestId) -> String {
         let Signer { cluster, user, secret } = self;
-        let (key, at) = (secret.public().id(), Date(unix_millis()));
+        let (key, at) = (secret.public().id(), UnixMillis(unix_millis()));
         let request = SignedRequest { cluster: *cluster, user: *user, key, method, path, body, at, id };
         request.sign(secret).to_string()
     }

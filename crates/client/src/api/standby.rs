@@ -7,7 +7,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::membership::{MemberRole, majority};
 use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, StandbyAnswer};
+use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, StandbyResponse};
 use image_cloud_base::time::now;
 use reqwest::Method;
 use tokio::time::sleep;
@@ -18,15 +18,15 @@ use super::http;
 
 /// Time allowed for a node to enter standby or to catch up, which may require a full snapshot. Extended while the node
 /// is draining jobs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STATE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for the other nodes to elect a new coordinator.
-const ELECTION: Duration = Duration::from_secs(5);
+const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The voters that would remain available if one node were shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VotersLeft {
+pub struct RemainingVoters {
     /// The active, mutually reachable voters, excluding that node.
     pub taking_part: BTreeSet<NodeId>,
     /// The quorum size.
@@ -37,21 +37,21 @@ pub struct VotersLeft {
 
 /// The result of returning a node to service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restarted {
+pub struct RestartOutcome {
     /// Whether the node was in standby.
     pub stood_by: bool,
     /// Whether there is a coordinator and the node has caught up with it.
     pub has_caught_up: bool,
 }
 
-impl VotersLeft {
+impl RemainingVoters {
     /// Returns whether any other voter is already unavailable.
-    pub fn are_incomplete(&self) -> bool {
+    pub fn is_degraded(&self) -> bool {
         self.taking_part.len() + 1 < self.voters
     }
 
     /// Returns whether the remaining voters can elect a coordinator and commit writes.
-    pub fn are_enough(&self) -> bool {
+    pub fn has_quorum(&self) -> bool {
         self.taking_part.len() >= self.majority
     }
 }
@@ -61,26 +61,28 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no node responds.
-    pub async fn voters_left_without(&self, node: NodeId) -> Result<VotersLeft, ClientError> {
+    pub async fn remaining_voters(&self, node: NodeId) -> Result<RemainingVoters, ClientError> {
         let (members, reports) = (self.members().await?, self.status().await);
-        let takes_part =
+        let is_participating =
             |status: &NodeStatus| !is_leaving(status) && !status.is_outsider && status.without_quorum_ms.is_none();
         let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
         let voters: BTreeSet<NodeId> = voters.map(|voter| voter.node).collect();
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-        let left = statuses.filter(|status| status.node != node && voters.contains(&status.node) && takes_part(status));
-        let cut_off =
+        let remaining =
+            statuses.filter(|status| status.node != node && voters.contains(&status.node) && is_participating(status));
+        let cut_peers =
             |status: &NodeStatus| status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer).collect();
-        let sides = network_faults::sides(&left.map(|status| (status.node, cut_off(status))).collect());
-        let taking_part = sides.into_iter().max_by_key(BTreeSet::len).unwrap_or_default();
+        let partitions =
+            network_faults::find_partitions(&remaining.map(|status| (status.node, cut_peers(status))).collect());
+        let taking_part = partitions.into_iter().max_by_key(BTreeSet::len).unwrap_or_default();
         // A cluster that has not been initialized has no voters and therefore no quorum to lose.
         let majority = if voters.is_empty() { 0 } else { majority(voters.len()) };
-        Ok(VotersLeft { taking_part, majority, voters: voters.len() })
+        Ok(RemainingVoters { taking_part, majority, voters: voters.len() })
     }
 
     /// Returns whether enough of these voters have been shut down since they were counted that the rest is not a
     /// quorum. Unresponsive voters are not counted as shut down.
-    pub async fn others_have_left(&self, VotersLeft { taking_part, majority, .. }: &VotersLeft) -> bool {
+    pub async fn has_lost_quorum_since(&self, RemainingVoters { taking_part, majority, .. }: &RemainingVoters) -> bool {
         let reports = self.status().await;
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
         let leaving = statuses.filter(|status| is_leaving(status) && taking_part.contains(&status.node)).count();
@@ -91,14 +93,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no other coordinator is elected in time.
-    pub async fn coordinator_other_than(&self, node: NodeId) -> Result<Leadership, ClientError> {
-        let end = now() + ELECTION;
+    pub async fn wait_for_new_coordinator(&self, node: NodeId) -> Result<Leadership, ClientError> {
+        let deadline = now() + ELECTION_WAIT_TIMEOUT;
         loop {
             match self.coordinator().await {
-                Ok(leader) if leader.node != node => return Ok(leader),
-                Ok(_) if now() >= end => return Err(ClientError::NoCoordinator),
-                Err(error) if now() >= end => return Err(error),
-                _ => sleep(LOOK_EVERY).await,
+                Ok(coordinator) if coordinator.node != node => return Ok(coordinator),
+                Ok(_) if now() >= deadline => return Err(ClientError::NoCoordinator),
+                Err(error) if now() >= deadline => return Err(error),
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -108,7 +110,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is unknown, does not respond, rejects the command or has not finished after a minute.
     pub async fn shut_down(&self, node: NodeId) -> Result<(), ClientError> {
-        self.order(node, route::SHUTDOWN).await?;
+        self.send_standby_command(node, route::SHUTDOWN).await?;
         self.wait_until(node, |status| status.stands_by).await.map(drop)
     }
 
@@ -116,19 +118,19 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`shut_down`](Self::shut_down).
-    pub async fn restart(&self, node: NodeId) -> Result<Restarted, ClientError> {
-        let StandbyAnswer { stood_by, .. } = self.order(node, route::RESTART).await?;
+    pub async fn restart(&self, node: NodeId) -> Result<RestartOutcome, ClientError> {
+        let StandbyResponse { stood_by, .. } = self.send_standby_command(node, route::RESTART).await?;
         let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
         // A node is active and accepts jobs even without a coordinator.
-        Ok(Restarted { stood_by, has_caught_up: status.coordinator.is_some() })
+        Ok(RestartOutcome { stood_by, has_caught_up: status.coordinator.is_some() })
     }
 
-    async fn order(&self, node: NodeId, route: &str) -> Result<StandbyAnswer, ClientError> {
+    async fn send_standby_command(&self, node: NodeId, route: &str) -> Result<StandbyResponse, ClientError> {
         let post = |url: String| {
-            let request = self.unsigned(Method::POST, &format!("{url}{route}"));
-            self.within_query_timeout(http::send_for_json(request))
+            let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
+            self.with_query_timeout(http::send_for_json(request))
         };
-        self.at(node, post).await
+        self.call_node(node, post).await
     }
 
     /// Polls a node's status until it satisfies `condition`. Errors are ignored until the deadline, because the node
@@ -138,17 +140,21 @@ impl Cluster {
         node: NodeId,
         condition: impl Fn(&NodeStatus) -> bool,
     ) -> Result<NodeStatus, ClientError> {
-        let url = self.url_of(node).await?;
-        let end = now() + PATIENCE;
+        let url = self.node_url(node).await?;
+        let deadline = now() + STATE_CHANGE_TIMEOUT;
         loop {
-            let answer = self.get::<NodeStatus>(&url, route::STATUS).await;
-            match answer {
+            let result = self.get::<NodeStatus>(&url, route::STATUS).await;
+            match result {
                 Ok(status) if condition(&status) => return Ok(status),
-                Ok(status) if now() >= end && status.state != NodeState::Stopping => {
-                    return Err(ClientError::NotYet { node, state: status.state, seconds: PATIENCE.as_secs() });
+                Ok(status) if now() >= deadline && status.state != NodeState::Stopping => {
+                    return Err(ClientError::NotYet {
+                        node,
+                        state: status.state,
+                        seconds: STATE_CHANGE_TIMEOUT.as_secs(),
+                    });
                 }
-                Err(source) if now() >= end => return Err(ClientError::Exchange { address: url, source }),
-                _ => sleep(LOOK_EVERY).await,
+                Err(source) if now() >= deadline => return Err(ClientError::Exchange { address: url, source }),
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     }

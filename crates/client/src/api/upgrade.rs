@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::status::Upgraded;
+use image_cloud_base::protocol::status::UpgradeResponse;
 use reqwest::Method;
 
 use super::cluster::Cluster;
 use super::error::ClientError;
 use super::http;
-use super::leader_search::Patience;
+use super::leader_search::AttemptTimeouts;
 
 /// Request timeout. It is long because the leader queries every member.
-const ANSWER: Duration = Duration::from_secs(10);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// Raises the cluster version to that of the newest release in the cluster.
@@ -20,9 +20,9 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) while any
     /// member runs an older binary.
-    pub async fn finish_upgrade(&self) -> Result<Upgraded, ClientError> {
-        let build = |base: &str| self.unsigned(Method::POST, &format!("{base}{}", route::UPGRADE));
-        let patience = Patience { first: ANSWER, later: ANSWER };
-        self.at_leader_within(patience, build, http::json).await.map_err(|unanswered| unanswered.error)
+    pub async fn finish_upgrade(&self) -> Result<UpgradeResponse, ClientError> {
+        let build = |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::UPGRADE));
+        let timeouts = AttemptTimeouts { initial: UPGRADE_TIMEOUT, extended: UPGRADE_TIMEOUT };
+        self.call_leader_with_timeouts(timeouts, build, http::read_json).await.map_err(|failure| failure.error)
     }
 }

@@ -6,134 +6,137 @@
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::EncryptionResponse;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 use crate::api::AttemptError;
-use crate::api::announcer::{Index, Word};
+use crate::api::announcer::{AnnounceEvent, NodeIndex};
 
 /// The state of one node's response.
 #[derive(Clone, Debug)]
-enum Entry {
-    Awaited,
+enum ResponseState {
+    Pending,
     Late,
-    NoAnswer,
-    Refused(AttemptError),
-    Answered { response: EncryptionResponse, asked: Moment },
+    NoResponse,
+    Rejected(AttemptError),
+    Responded { response: EncryptionResponse, sent_at: MonotonicTime },
 }
 
 /// The next step in a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PlacementDecision {
     /// Upload to the node assigned by the coordinator.
-    Placed(Index),
+    Placed(NodeIndex),
     /// Stop waiting and pick one of these nodes.
     Choose(Vec<Candidate>),
     /// Wait for more responses.
     Wait,
     /// No node is accepting jobs.
-    Nobody,
+    NoNode,
 }
 
 /// An active node that is eligible for load-based placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
-    pub index: Index,
+    pub index: NodeIndex,
     /// The reported load, in hundredths of a job per worker.
     pub load: u64,
     /// When the announcement was sent.
-    pub asked: Moment,
+    pub sent_at: MonotonicTime,
 }
 
 /// Client-side node state that is independent of the current round.
-pub(super) trait Knowledge {
+pub(super) trait NodeView {
     /// Returns the node's index in the client settings.
-    fn index_of(&self, node: NodeId) -> Option<Index>;
+    fn index_of(&self, node: NodeId) -> Option<NodeIndex>;
     /// Whether the node should be used only as a last resort.
-    fn is_doubtful(&self, index: Index) -> bool;
+    fn is_suspect(&self, index: NodeIndex) -> bool;
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Round {
-    entries: Vec<Entry>,
+pub(super) struct AnnounceRound {
+    entries: Vec<ResponseState>,
 }
 
-impl Round {
+impl AnnounceRound {
     /// Creates a round with every response pending.
-    pub fn new(nodes: usize) -> Self {
-        Round { entries: vec![Entry::Awaited; nodes] }
+    pub fn new(node_count: usize) -> Self {
+        AnnounceRound { entries: vec![ResponseState::Pending; node_count] }
     }
 
     /// Records an update from a node's announcer.
-    pub fn hear(&mut self, index: Index, word: Word) {
-        self.entries[index] = match word {
-            Word::Late => Entry::Late,
-            Word::NoAnswer => Entry::NoAnswer,
-            Word::Refused(error) => Entry::Refused(error),
-            Word::Answer { response, asked } => Entry::Answered { response, asked },
+    pub fn record(&mut self, index: NodeIndex, update: AnnounceEvent) {
+        self.entries[index] = match update {
+            AnnounceEvent::Late => ResponseState::Late,
+            AnnounceEvent::NoResponse => ResponseState::NoResponse,
+            AnnounceEvent::Rejected(error) => ResponseState::Rejected(error),
+            AnnounceEvent::Response { response, sent_at } => ResponseState::Responded { response, sent_at },
         };
     }
 
     /// Ends the round, marking outstanding nodes as unresponsive.
     pub fn close(&mut self) {
         for entry in &mut self.entries {
-            if matches!(entry, Entry::Awaited | Entry::Late) {
-                *entry = Entry::NoAnswer;
+            if matches!(entry, ResponseState::Pending | ResponseState::Late) {
+                *entry = ResponseState::NoResponse;
             }
         }
     }
 
     /// Returns a permanent rejection, if any. It applies only if no other node accepts the request.
-    pub fn refusal(&self) -> Option<&AttemptError> {
-        self.entries.iter().find_map(|entry| if let Entry::Refused(error) = entry { Some(error) } else { None })
+    pub fn rejection(&self) -> Option<&AttemptError> {
+        self.entries
+            .iter()
+            .find_map(|entry| if let ResponseState::Rejected(error) = entry { Some(error) } else { None })
     }
 
     /// Whether an active node has responded. If so, the announce timeout bounds the round.
-    pub fn has_active_answer(&self) -> bool {
+    pub fn has_candidate(&self) -> bool {
         self.candidates().next().is_some()
     }
 
     /// Decides the next step from the responses so far and the round timer.
-    pub fn verdict(&self, knowledge: &dyn Knowledge, clock: Clock) -> Verdict {
-        let placed = self.placement().and_then(|node| knowledge.index_of(node));
+    pub fn decide(&self, view: &dyn NodeView, timer: RoundTimer) -> PlacementDecision {
+        let placed = self.placement().and_then(|node| view.index_of(node));
         if let Some(index) = placed
-            && !knowledge.is_doubtful(index)
+            && !view.is_suspect(index)
         {
-            return Verdict::Placed(index);
+            return PlacementDecision::Placed(index);
         }
-        let all: Vec<Candidate> = self.candidates().collect();
-        let awaited = self.entries.iter().any(|entry| matches!(entry, Entry::Awaited));
-        let late = self.refusal().is_none() && self.entries.iter().any(|entry| matches!(entry, Entry::Late));
-        if clock == Clock::Running && (awaited || (late && all.is_empty() && placed.is_none())) {
-            return Verdict::Wait;
+        let candidates: Vec<Candidate> = self.candidates().collect();
+        let has_pending = self.entries.iter().any(|entry| matches!(entry, ResponseState::Pending));
+        let has_late =
+            self.rejection().is_none() && self.entries.iter().any(|entry| matches!(entry, ResponseState::Late));
+        if timer == RoundTimer::Running && (has_pending || (has_late && candidates.is_empty() && placed.is_none())) {
+            return PlacementDecision::Wait;
         }
-        let trusted: Vec<Candidate> =
-            all.iter().copied().filter(|candidate| !knowledge.is_doubtful(candidate.index)).collect();
-        match (trusted.is_empty(), placed, all.is_empty()) {
-            (false, ..) => Verdict::Choose(trusted),
-            (true, Some(index), _) => Verdict::Placed(index),
-            (true, None, false) => Verdict::Choose(all),
-            (true, None, true) => Verdict::Nobody,
+        let healthy: Vec<Candidate> =
+            candidates.iter().copied().filter(|candidate| !view.is_suspect(candidate.index)).collect();
+        match (healthy.is_empty(), placed, candidates.is_empty()) {
+            (false, ..) => PlacementDecision::Choose(healthy),
+            (true, Some(index), _) => PlacementDecision::Placed(index),
+            (true, None, false) => PlacementDecision::Choose(candidates),
+            (true, None, true) => PlacementDecision::NoNode,
         }
     }
 
     /// Returns the placement from the coordinator of the highest reported term. Only the coordinator's own response is
     /// authoritative.
     fn placement(&self) -> Option<NodeId> {
-        let newest = self.answers().filter_map(|(_, response, _)| response.coordinator).max()?;
-        self.answers()
-            .find(|(_, response, _)| response.node == newest.node && response.coordinator == Some(newest))
+        let latest = self.responses().filter_map(|(_, response, _)| response.coordinator).max()?;
+        self.responses()
+            .find(|(_, response, _)| response.node == latest.node && response.coordinator == Some(latest))
             .and_then(|(_, response, _)| response.placement)
     }
 
     fn candidates(&self) -> impl Iterator<Item = Candidate> {
-        self.answers()
+        self.responses()
             .filter(|(_, response, _)| response.state == NodeState::Active)
-            .map(|(index, response, asked)| Candidate { index, load: u64::from(response.load.hundredths()), asked })
+            .map(|(index, response, sent_at)| Candidate { index, load: u64::from(response.load.hundredths()), sent_at })
     }
 
-    fn answers(&self) -> impl Iterator<Item = (Index, &EncryptionResponse, Moment)> {
+    fn responses(&self) -> impl Iterator<Item = (NodeIndex, &EncryptionResponse, MonotonicTime)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| match entry {
-            Entry::Answered { response, asked } => Some((index, response, *asked)),
+            ResponseState::Responded { response, sent_at } => Some((index, response, *sent_at)),
             _ => None,
         })
     }
@@ -141,19 +144,19 @@ impl Round {
 
 /// Whether the round has timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Clock {
+pub(super) enum RoundTimer {
     Running,
-    TimeIsUp,
+    Expired,
 }
 
 /// Returns the least-loaded candidates, counting this client's jobs that are not yet reflected in the reported load
-/// (`uncovered`).
-pub(super) fn least_loaded(candidates: &[Candidate], uncovered: impl Fn(&Candidate) -> u64) -> Vec<Index> {
-    let expected = |candidate: &Candidate| candidate.load + 100 * uncovered(candidate);
-    let lowest = candidates.iter().map(expected).min();
+/// (`unreported_jobs`).
+pub(super) fn least_loaded(candidates: &[Candidate], unreported_jobs: impl Fn(&Candidate) -> u64) -> Vec<NodeIndex> {
+    let expected_load = |candidate: &Candidate| candidate.load + 100 * unreported_jobs(candidate);
+    let min_load = candidates.iter().map(expected_load).min();
     candidates
         .iter()
-        .filter(|&candidate| Some(expected(candidate)) == lowest)
+        .filter(|&candidate| Some(expected_load(candidate)) == min_load)
         .map(|candidate| candidate.index)
         .collect()
 }

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{Label, Operation, SealForm};
+use image_cloud_base::protocol::job::{Label, Operation, SealFormat};
 
 use crate::api::{AttemptError, Signer};
 
@@ -49,36 +49,36 @@ pub struct Job {
     pub image: Bytes,
     /// The file name, stored in the sealed payload.
     pub name: String,
-    pub work: Work,
+    pub work: JobSpec,
 }
 
 /// A job's operation and parameters.
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum JobSpec {
     /// Seals the image in the given form.
-    Seal(SealForm),
+    Seal(SealFormat),
     /// Seals the image for an owner and the owner's recipients.
-    SealOwned(SealForm, Ownership),
+    SealOwned(SealFormat, Ownership),
     /// Labels the image with user names and a quota.
     Label(Label),
     /// Labels the image with a signed request, for nodes that serve only registered users.
     SignedLabel(Label, Arc<Signer>),
 }
 
-impl Work {
+impl JobSpec {
     /// The operation to announce.
     pub const fn operation(&self) -> Operation {
         match self {
-            Work::Seal(_) | Work::SealOwned(..) => Operation::Seal,
-            Work::Label(_) | Work::SignedLabel(..) => Operation::Label,
+            JobSpec::Seal(_) | JobSpec::SealOwned(..) => Operation::Seal,
+            JobSpec::Label(_) | JobSpec::SignedLabel(..) => Operation::Label,
         }
     }
 
     /// The request signer, if any.
     fn signer(&self) -> Option<&Arc<Signer>> {
         match self {
-            Work::SealOwned(_, Ownership { signer, .. }) | Work::SignedLabel(_, signer) => Some(signer),
-            Work::Seal(_) | Work::Label(_) => None,
+            JobSpec::SealOwned(_, Ownership { signer, .. }) | JobSpec::SignedLabel(_, signer) => Some(signer),
+            JobSpec::Seal(_) | JobSpec::Label(_) => None,
         }
     }
 }
@@ -119,7 +119,7 @@ pub struct Attempt {
 
 /// The result of a successful job.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct JobOutput {
     /// The output PNG.
     pub image: Bytes,
     /// The node that ran the job.
@@ -134,7 +134,7 @@ pub struct Answer {
 
 /// A job that was permanently rejected or exceeded its deadline.
 #[derive(Clone, Debug)]
-pub struct RequestFailed {
+pub struct JobError {
     pub id: RequestId,
     /// All attempts, in order. Empty if the job failed validation.
     pub attempts: Vec<Attempt>,
@@ -144,7 +144,7 @@ pub struct RequestFailed {
     pub took: Duration,
 }
 
-impl fmt::Display for RequestFailed {
+impl fmt::Display for JobError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.last.fmt(formatter)?;
         if let Some(node) = self.attempts.last().and_then(|attempt| attempt.node) {
@@ -157,4 +157,4 @@ impl fmt::Display for RequestFailed {
     }
 }
 
-impl std::error::Error for RequestFailed {}
+impl std::error::Error for JobError {}

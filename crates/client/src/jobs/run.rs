@@ -5,34 +5,34 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::EncryptionRequest;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::time::{MonotonicTime, now};
 use rand::seq::IndexedRandom;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::announce_round::{Candidate, Clock, Knowledge, Round, Verdict, least_loaded};
-use super::backoff::back_off;
-use super::upload::{self, Finished};
-use super::{Answer, Attempt, Job, PlacedBy, RequestFailed};
-use crate::api::announcer::{Index, Waiting, Word};
-use crate::api::cluster::Shared;
-use crate::api::node_state::{Health, KnownNode};
+use super::announce_round::{AnnounceRound, Candidate, NodeView, PlacementDecision, RoundTimer, least_loaded};
+use super::backoff::backoff_delay;
+use super::upload::{self, UploadResponse};
+use super::{Attempt, Job, JobError, JobOutput, PlacedBy};
+use crate::api::announcer::{AnnounceEvent, NodeIndex, PendingAnnouncement};
+use crate::api::cluster::ClientState;
+use crate::api::node_state::{KnownNode, NodeHealth};
 use crate::api::{AttemptError, Cluster};
 
 /// The client's view of the nodes during one attempt.
-struct AttemptKnowledge<'a> {
-    shared: &'a Shared,
+struct AttemptNodeView<'a> {
+    shared: &'a ClientState,
     /// The node on which the previous attempt failed.
-    failed: Option<Index>,
+    last_failed: Option<NodeIndex>,
 }
 
-impl Knowledge for AttemptKnowledge<'_> {
-    fn index_of(&self, node: NodeId) -> Option<Index> {
-        self.shared.nodes.iter().position(|known| known.id() == Some(node))
+impl NodeView for AttemptNodeView<'_> {
+    fn index_of(&self, node: NodeId) -> Option<NodeIndex> {
+        self.shared.nodes.iter().position(|known_node| known_node.id() == Some(node))
     }
 
-    fn is_doubtful(&self, index: Index) -> bool {
-        self.failed == Some(index) || self.shared.nodes[index].health() == Health::Silent
+    fn is_suspect(&self, index: NodeIndex) -> bool {
+        self.last_failed == Some(index) || self.shared.nodes[index].health() == NodeHealth::Unresponsive
     }
 }
 
@@ -41,38 +41,38 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails on a non-retryable error or when the deadline expires. The error lists all attempts.
-    pub async fn run(&self, job: Job) -> Result<Answer, RequestFailed> {
+    pub async fn run(&self, job: Job) -> Result<JobOutput, JobError> {
         let settings = &*self.shared.settings;
         let start = now();
         let mut attempts: Vec<Attempt> = Vec::new();
-        let failed = |attempts, last| RequestFailed { id: job.id, attempts, last, took: now().since(start) };
-        upload::check(&job.work).map_err(|error| failed(Vec::new(), error))?;
+        let job_error = |attempts, last| JobError { id: job.id, attempts, last, took: now().since(start) };
+        upload::validate_usernames(&job.work).map_err(|error| job_error(Vec::new(), error))?;
         let mut failed_node = None;
         loop {
-            let began = now();
-            let deadline = settings.request_deadline.saturating_sub(began.since(start));
-            let announced = self.announce(&job, failed_node, deadline).await;
-            let announce = now().since(began);
-            let (chosen, placed_by) =
-                announced.as_ref().map_or((None, PlacedBy::Client), |(index, by)| (Some(*index), *by));
-            let outcome = match announced {
-                Ok((index, _)) => self.attempt(&job, index, deadline.saturating_sub(announce)).await,
+            let attempt_start = now();
+            let deadline = settings.request_deadline.saturating_sub(attempt_start.since(start));
+            let placement = self.announce(&job, failed_node, deadline).await;
+            let announce_time = now().since(attempt_start);
+            let (target, placed_by) =
+                placement.as_ref().map_or((None, PlacedBy::Client), |(index, source)| (Some(*index), *source));
+            let outcome = match placement {
+                Ok((index, _)) => self.try_upload(&job, index, deadline.saturating_sub(announce_time)).await,
                 Err(error) => Err(error),
             };
             let mut attempt = Attempt {
-                node: chosen.and_then(|index| self.shared.nodes[index].id()),
+                node: target.and_then(|index| self.shared.nodes[index].id()),
                 placed_by,
-                took: now().since(began),
-                announce,
+                took: now().since(attempt_start),
+                announce: announce_time,
                 failure: None,
             };
             let error = match outcome {
-                Ok(finished) => {
-                    let node = finished.node.or(attempt.node).unwrap_or_default();
+                Ok(response) => {
+                    let node = response.node.or(attempt.node).unwrap_or_default();
                     attempt.node = Some(node);
                     attempts.push(attempt);
-                    let Finished { image, job_time, repeated, .. } = finished;
-                    return Ok(Answer { image, node, job_time, repeated, attempts });
+                    let UploadResponse { image, job_time, repeated, .. } = response;
+                    return Ok(JobOutput { image, node, job_time, repeated, attempts });
                 }
                 Err(error) => error,
             };
@@ -80,15 +80,15 @@ impl Cluster {
             attempt.failure = Some(error.code());
             attempts.push(attempt);
             // A new cluster accepts jobs only after all of its nodes have started. The error lists the missing nodes.
-            if error.refusal() == Some(ProblemCode::NoClusterId) {
-                self.shared.tell_once(&error);
+            if error.problem_code() == Some(ProblemCode::NoClusterId) {
+                self.shared.report_wait_once(&error);
             }
-            let wait = back_off(settings, attempts.len(), error.retry_after(), self.shared.random());
-            if !error.is_worth_a_retry() || now().since(start) + wait >= settings.request_deadline {
-                return Err(failed(attempts, error));
+            let delay = backoff_delay(settings, attempts.len(), error.retry_after(), self.shared.random());
+            if !error.is_retryable() || now().since(start) + delay >= settings.request_deadline {
+                return Err(job_error(attempts, error));
             }
-            failed_node = chosen.filter(|_| error.speaks_against_the_node());
-            tokio::time::sleep(wait).await;
+            failed_node = target.filter(|_| error.is_node_failure());
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -96,54 +96,54 @@ impl Cluster {
     async fn announce(
         &self,
         job: &Job,
-        failed_node: Option<Index>,
+        failed_node: Option<NodeIndex>,
         deadline: Duration,
-    ) -> Result<(Index, PlacedBy), AttemptError> {
+    ) -> Result<(NodeIndex, PlacedBy), AttemptError> {
         let shared = &*self.shared;
-        let mut round = Round::new(shared.nodes.len());
+        let mut round = AnnounceRound::new(shared.nodes.len());
         let request = EncryptionRequest {
             request_id: job.id,
             operation: job.work.operation(),
             size_bytes: job.image.len() as u64,
         };
         // Each announcer sends at most two updates: a late notice, then the response.
-        let (words, mut heard) = mpsc::channel(2 * shared.nodes.len());
+        let (update_tx, mut update_rx) = mpsc::channel(2 * shared.nodes.len());
         for (index, announcer) in self.announcers.iter().enumerate() {
-            if shared.nodes[index].health() != Health::Answers {
-                round.hear(index, Word::Late);
+            if shared.nodes[index].health() != NodeHealth::Responsive {
+                round.record(index, AnnounceEvent::Late);
             }
             let signer = job.work.signer().cloned();
-            if announcer.try_send(Waiting { request: request.clone(), signer, words: words.clone() }).is_err() {
-                round.hear(index, Word::NoAnswer);
+            if announcer
+                .try_send(PendingAnnouncement { request: request.clone(), signer, events: update_tx.clone() })
+                .is_err()
+            {
+                round.record(index, AnnounceEvent::NoResponse);
             }
         }
-        drop(words);
-        let knowledge = AttemptKnowledge { shared, failed: failed_node };
+        drop(update_tx);
+        let view = AttemptNodeView { shared, last_failed: failed_node };
         let start = now();
         loop {
-            let limit = if round.has_active_answer() {
-                shared.settings.announce_timeout
-            } else {
-                shared.settings.attempt_timeout
-            };
-            let rest = limit.min(deadline).saturating_sub(now().since(start));
-            let clock = if rest.is_zero() { Clock::TimeIsUp } else { Clock::Running };
-            match round.verdict(&knowledge, clock) {
-                Verdict::Wait => match timeout(rest, heard.recv()).await {
-                    Ok(Some((index, word))) => round.hear(index, word),
+            let limit =
+                if round.has_candidate() { shared.settings.announce_timeout } else { shared.settings.attempt_timeout };
+            let remaining = limit.min(deadline).saturating_sub(now().since(start));
+            let timer = if remaining.is_zero() { RoundTimer::Expired } else { RoundTimer::Running };
+            match round.decide(&view, timer) {
+                PlacementDecision::Wait => match timeout(remaining, update_rx.recv()).await {
+                    Ok(Some((index, update))) => round.record(index, update),
                     // All announcers have finished with this request, so the next decision is final.
                     Ok(None) => round.close(),
                     Err(_) => {}
                 },
-                Verdict::Nobody => return Err(round.refusal().cloned().unwrap_or(AttemptError::NoNode)),
-                Verdict::Choose(candidates) => {
+                PlacementDecision::NoNode => return Err(round.rejection().cloned().unwrap_or(AttemptError::NoNode)),
+                PlacementDecision::Choose(candidates) => {
                     return shared
                         .choose(&candidates)
                         .map(|index| (index, PlacedBy::Client))
                         .ok_or(AttemptError::NoNode);
                 }
-                Verdict::Placed(index) => {
-                    shared.count(index);
+                PlacementDecision::Placed(index) => {
+                    shared.record_placement(index);
                     return Ok((index, PlacedBy::Coordinator));
                 }
             }
@@ -151,53 +151,64 @@ impl Cluster {
     }
 
     /// Performs a single upload, bounded by the attempt timeout.
-    async fn attempt(&self, job: &Job, index: Index, deadline: Duration) -> Result<Finished, AttemptError> {
+    async fn try_upload(
+        &self,
+        job: &Job,
+        index: NodeIndex,
+        deadline: Duration,
+    ) -> Result<UploadResponse, AttemptError> {
         let shared = &*self.shared;
         let start = now();
-        let permit = timeout(deadline, shared.uploads.acquire()).await;
+        let permit = timeout(deadline, shared.upload_permits.acquire()).await;
         let Ok(Ok(_permit)) = permit else { return Err(AttemptError::Timeout(deadline)) };
         // Allow one extra second per MiB: on a home connection, the upload takes longer than the job.
-        let for_bytes = Duration::from_secs(job.image.len() as u64 >> 20);
-        let limit = (shared.attempt_limit() + for_bytes).min(deadline.saturating_sub(now().since(start)));
+        let upload_allowance = Duration::from_secs(job.image.len() as u64 >> 20);
+        let limit = (shared.attempt_timeout() + upload_allowance).min(deadline.saturating_sub(now().since(start)));
         let node = &shared.nodes[index];
-        let began = now();
-        let upload = upload::upload(&shared.connections, &node.url, job, &shared.settings);
+        let attempt_start = now();
+        let upload = upload::upload(&shared.http, &node.url, job, &shared.settings);
         let result = timeout(limit, upload).await.unwrap_or(Err(AttemptError::Timeout(limit)));
-        shared.observe(&result, node, began);
+        shared.record_latency(&result, node, attempt_start);
         result
     }
 }
 
-impl Shared {
+impl ClientState {
     /// Counts a job against the node before its reported load includes it.
-    fn count(&self, index: Index) {
-        self.nodes[index].place(now());
+    fn record_placement(&self, index: NodeIndex) {
+        self.nodes[index].record_placement(now());
     }
 
     /// Picks the least-loaded candidate, breaking ties randomly. The placement is recorded under the same lock, so
     /// concurrent callers account for each other.
-    fn choose(&self, candidates: &[Candidate]) -> Option<Index> {
-        let mut generator = self.generator.lock();
-        let lowest = least_loaded(candidates, |candidate| self.nodes[candidate.index].uncovered(candidate.asked));
-        let index = *lowest.choose(&mut *generator)?;
-        self.count(index);
+    fn choose(&self, candidates: &[Candidate]) -> Option<NodeIndex> {
+        let mut rng = self.rng.lock();
+        let choices =
+            least_loaded(candidates, |candidate| self.nodes[candidate.index].unreported_jobs(candidate.sent_at));
+        let index = *choices.choose(&mut *rng)?;
+        self.record_placement(index);
         Some(index)
     }
 
     /// The adaptive attempt timeout: twice the moving p99 latency, clamped.
-    fn attempt_limit(&self) -> Duration {
+    fn attempt_timeout(&self) -> Duration {
         let settings = &self.settings;
-        let p99 = self.attempts.lock().p99().unwrap_or_default();
+        let p99 = self.attempt_latencies.lock().p99().unwrap_or_default();
         (2 * p99).min(settings.request_deadline / 2).max(settings.attempt_timeout)
     }
 
     /// Records the attempt's latency. Timeouts on a responsive node are included: its jobs are slow, and they could
     /// never finish unless the timeout grows. Timeouts on an unresponsive node do not reflect job latency and are
     /// ignored.
-    fn observe(&self, result: &Result<Finished, AttemptError>, node: &KnownNode, began: Moment) {
-        let is_slow = matches!(result, Err(AttemptError::Timeout(_))) && node.health() == Health::Answers;
+    fn record_latency(
+        &self,
+        result: &Result<UploadResponse, AttemptError>,
+        node: &KnownNode,
+        attempt_start: MonotonicTime,
+    ) {
+        let is_slow = matches!(result, Err(AttemptError::Timeout(_))) && node.health() == NodeHealth::Responsive;
         if result.is_ok() || is_slow {
-            self.attempts.lock().record(now().since(began));
+            self.attempt_latencies.lock().record(now().since(attempt_start));
         }
     }
 }

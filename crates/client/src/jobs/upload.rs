@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::{Label, SealForm, route};
+use image_cloud_base::protocol::job::{Label, SealFormat, route};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::user::{BodyHash, Date};
+use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use reqwest::header::HeaderMap;
 use reqwest::{Client, Url};
 
-use super::{Job, Work};
+use super::{Job, JobSpec};
 use crate::api::{AttemptError, ClientSettings, Signer, http};
 
 /// The owner and access terms of a sealed image.
@@ -22,7 +22,7 @@ pub struct Ownership {
     /// Recipients (by name or ID) and their view quotas. If empty, only the owner can open the image.
     pub to: Vec<(String, u64)>,
     /// When the rights expire.
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// Whether recipients may return leased views.
     pub leases_returnable: bool,
     /// The hash of the original image, which the owner signs.
@@ -30,7 +30,7 @@ pub struct Ownership {
 }
 
 /// A successful upload response.
-pub(super) struct Finished {
+pub(super) struct UploadResponse {
     pub image: Bytes,
     /// The node that ran the job, if reported.
     pub node: Option<NodeId>,
@@ -40,16 +40,16 @@ pub(super) struct Finished {
 
 /// Uploads `job` to the node at `url` and reads the output image.
 pub(super) async fn upload(
-    connections: &Client,
+    client: &Client,
     url: &str,
     job: &Job,
     settings: &ClientSettings,
-) -> Result<Finished, AttemptError> {
+) -> Result<UploadResponse, AttemptError> {
     let url = job_url(url, job)?;
-    let request = connections.post(url.clone());
+    let request = client.post(url.clone());
     let request = match signature(&url, job) {
         Some(signature) => request.header("authorization", signature),
-        None => settings.credentials.show(url.as_str(), request),
+        None => settings.credentials.apply(url.as_str(), request),
     };
     let request = request
         .header(route::REQUEST_ID, job.id.to_string())
@@ -61,15 +61,15 @@ pub(super) async fn upload(
     let micros = header(headers, route::JOB_MICROS).and_then(|text| text.parse().ok());
     let repeated = header(headers, route::REPEATED) == Some("true");
     let image = http::read_body(response, settings.answer_limit).await?;
-    Ok(Finished { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
+    Ok(UploadResponse { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
 }
 
 /// Signs the upload if the job has a signer. Signatures expire after two minutes, so each attempt is signed separately.
 fn signature(url: &Url, job: &Job) -> Option<String> {
     let (signer, body) = match &job.work {
-        Work::SealOwned(_, Ownership { signer, body, .. }) => (signer, *body),
-        Work::SignedLabel(_, signer) => (signer, BodyHash::of(&job.image)),
-        Work::Seal(_) | Work::Label(_) => return None,
+        JobSpec::SealOwned(_, Ownership { signer, body, .. }) => (signer, *body),
+        JobSpec::SignedLabel(_, signer) => (signer, BodyHash::from_body(&job.image)),
+        JobSpec::Seal(_) | JobSpec::Label(_) => return None,
     };
     let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     Some(signer.authorization("POST", &path, body, job.id))
@@ -80,51 +80,51 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 fn job_url(url: &str, job: &Job) -> Result<Url, AttemptError> {
-    let (route, pairs) = match &job.work {
-        Work::Seal(form) => (route::SEAL, seal_pairs(*form, &job.name)),
-        Work::SealOwned(form, Ownership { to, expires, leases_returnable, .. }) => {
-            let mut pairs = seal_pairs(*form, &job.name);
+    let (route, params) = match &job.work {
+        JobSpec::Seal(form) => (route::SEAL, seal_params(*form, &job.name)),
+        JobSpec::SealOwned(form, Ownership { to, expires, leases_returnable, .. }) => {
+            let mut params = seal_params(*form, &job.name);
             if !to.is_empty() {
                 let rights: Vec<String> = to.iter().map(|(user, views)| format!("{user}={views}")).collect();
-                pairs.push(("to", rights.join(",")));
+                params.push(("to", rights.join(",")));
             }
-            pairs.extend(expires.map(|date| ("expires", date.0.to_string())));
-            pairs.extend(leases_returnable.then(|| ("leases_returnable", "true".to_owned())));
-            (route::SEAL, pairs)
+            params.extend(expires.map(|timestamp| ("expires", timestamp.0.to_string())));
+            params.extend(leases_returnable.then(|| ("leases_returnable", "true".to_owned())));
+            (route::SEAL, params)
         }
-        Work::Label(label) | Work::SignedLabel(label, _) => {
+        JobSpec::Label(label) | JobSpec::SignedLabel(label, _) => {
             (route::LABEL, vec![("to", label.usernames.join(",")), ("quota", label.quota.to_string())])
         }
     };
-    Url::parse_with_params(&format!("{url}{route}"), pairs)
+    Url::parse_with_params(&format!("{url}{route}"), params)
         .map_err(|error| AttemptError::BadAnswer(format!("{url} is no address: {error}")))
 }
 
-fn seal_pairs(form: SealForm, name: &str) -> Vec<(&'static str, String)> {
+fn seal_params(form: SealFormat, name: &str) -> Vec<(&'static str, String)> {
     let form = match form {
-        SealForm::Compact => "compact",
-        SealForm::Stored => "stored",
+        SealFormat::Compact => "compact",
+        SealFormat::Stored => "stored",
     };
     vec![("form", form.to_owned()), ("name", name.to_owned())]
 }
 
 /// Rejects user names that cannot be encoded. Label names are comma-separated, so a name containing a comma would be
 /// split in two.
-pub(super) fn check(work: &Work) -> Result<(), AttemptError> {
-    let (Work::Label(Label { usernames, .. }) | Work::SignedLabel(Label { usernames, .. }, _)) = work else {
+pub(super) fn validate_usernames(work: &JobSpec) -> Result<(), AttemptError> {
+    let (JobSpec::Label(Label { usernames, .. }) | JobSpec::SignedLabel(Label { usernames, .. }, _)) = work else {
         return Ok(());
     };
-    let cannot_be_sent = |name: &&String| {
+    let is_invalid = |name: &&String| {
         name.is_empty() || name.contains(',') || name.trim() != *name || name.contains(char::is_control)
     };
-    let wrong = match usernames.iter().find(cannot_be_sent) {
+    let message = match usernames.iter().find(is_invalid) {
         Some(name) => {
             format!("\"{}\" cannot be a user name: no commas, control characters or outer spaces", name.escape_debug())
         }
         None if usernames.is_empty() => "a label names at least one user".into(),
         None => return Ok(()),
     };
-    Err(AttemptError::Refused(Box::new(Problem::new(ProblemCode::BadRequest, wrong))))
+    Err(AttemptError::Refused(Box::new(Problem::new(ProblemCode::BadRequest, message))))
 }
 
 #[cfg(test)]
@@ -133,39 +133,39 @@ mod tests {
 
     use super::*;
 
-    fn job(work: Work) -> Job {
+    fn job(work: JobSpec) -> Job {
         Job { id: RequestId([2; 16]), image: Bytes::new(), name: "my cat & dog.jpg".into(), work }
     }
 
     #[test]
-    fn the_url_has_the_operation_and_its_parameters() {
+    fn url_encodes_operation_and_parameters() {
         let url = |work| job_url("http://127.0.0.1:8001", &job(work)).unwrap().to_string();
         assert_eq!(
-            url(Work::Seal(SealForm::Stored)),
+            url(JobSpec::Seal(SealFormat::Stored)),
             "http://127.0.0.1:8001/api/v1/images/seal?form=stored&name=my+cat+%26+dog.jpg"
         );
         let secret = image_cloud_base::identity::UserSecret::from_bytes(&[1; 64]);
         let signer = Arc::new(Signer::new(image_cloud_base::id::ClusterId([1; 32]), secret.public().user(), secret));
         let to = vec![("bob".to_owned(), 3), ("carol".to_owned(), 1)];
-        let expires = Some(Date(1_700_000_000_000));
-        let owned = Ownership { signer, to, expires, leases_returnable: true, body: BodyHash::of(b"") };
+        let expires = Some(UnixMillis(1_700_000_000_000));
+        let ownership = Ownership { signer, to, expires, leases_returnable: true, body: BodyHash::from_body(b"") };
         assert_eq!(
-            url(Work::SealOwned(SealForm::Compact, owned)),
+            url(JobSpec::SealOwned(SealFormat::Compact, ownership)),
             "http://127.0.0.1:8001/api/v1/images/seal?form=compact&name=my+cat+%26+dog.jpg&to=bob%3D3%2Ccarol%3D1\
              &expires=1700000000000&leases_returnable=true"
         );
         let label = Label { usernames: vec!["alice".into(), "b&b".into()], quota: 5 };
-        assert_eq!(url(Work::Label(label)), "http://127.0.0.1:8001/api/v1/images/label?to=alice%2Cb%26b&quota=5");
+        assert_eq!(url(JobSpec::Label(label)), "http://127.0.0.1:8001/api/v1/images/label?to=alice%2Cb%26b&quota=5");
     }
 
     #[test]
-    fn user_names_that_cannot_be_sent_are_refused() {
+    fn invalid_usernames_are_rejected() {
         for names in [&["a,b"][..], &[""], &[" a"], &["a\n"], &[]] {
             let usernames = names.iter().map(|&name| name.to_owned()).collect();
-            let error = check(&Work::Label(Label { usernames, quota: 1 })).unwrap_err();
-            assert!(!error.is_worth_a_retry(), "{names:?}: {error}");
+            let error = validate_usernames(&JobSpec::Label(Label { usernames, quota: 1 })).unwrap_err();
+            assert!(!error.is_retryable(), "{names:?}: {error}");
         }
         let usernames = vec!["José García".into()];
-        assert!(check(&Work::Label(Label { usernames, quota: 1 })).is_ok());
+        assert!(validate_usernames(&JobSpec::Label(Label { usernames, quota: 1 })).is_ok());
     }
 }

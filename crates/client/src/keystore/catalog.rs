@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use super::{Identity, KeyStore};
 
 /// The subdirectory of the user's key directory that holds the catalog.
-const DIRECTORY: &str = "pictures";
+const CATALOG_DIRECTORY: &str = "pictures";
 /// The subdirectory for entries that are retained only to revoke a share link's image.
 const RETIRED_DIRECTORY: &str = "retired";
 
 /// The record of an image that was sealed on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptPicture {
+pub struct CatalogEntry {
     /// The header hash, which identifies the image in the ledger.
     pub image: ImageId,
     /// The original file name.
@@ -38,79 +38,79 @@ pub struct KeptPicture {
 pub struct OriginalHash(String);
 
 impl OriginalHash {
-    pub fn of(original: &[u8]) -> OriginalHash {
+    pub fn from_bytes(original: &[u8]) -> OriginalHash {
         OriginalHash(blake3::hash(original).to_string())
     }
 }
 
 impl Identity {
     /// Durably saves a catalog entry, preserving any previously recorded hash of the original.
-    pub fn keep(&self, picture: &KeptPicture) -> Result<(), SecretsError> {
-        let mut picture = picture.clone();
-        if picture.original.is_none() {
-            picture.original = self.picture(picture.image)?.and_then(|kept| kept.original);
+    pub fn save_catalog_entry(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
+        let mut entry = entry.clone();
+        if entry.original.is_none() {
+            entry.original = self.catalog_entry(entry.image)?.and_then(|existing| existing.original);
         }
-        let text = serde_json::to_string(&picture).expect("names and ids are JSON");
-        self.directory.child(DIRECTORY)?.write(&picture.image.to_string(), &text)
+        let json = serde_json::to_string(&entry).expect("names and ids are JSON");
+        self.directory.child(CATALOG_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
 
     /// Hides an image's entry from commands and returns it. The entry is not deleted, because restoring a backup undoes
     /// a revocation and revoking again requires the header.
-    pub(crate) fn retire_record(&self, image: ImageId) -> Result<Option<KeptPicture>, SecretsError> {
-        if let Some(record) = self.picture(image)? {
+    pub(crate) fn retire_record(&self, image: ImageId) -> Result<Option<CatalogEntry>, SecretsError> {
+        if let Some(record) = self.catalog_entry(image)? {
             self.save_retired_record(&record)?;
-            self.directory.child(DIRECTORY)?.remove(&image.to_string())?;
+            self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())?;
             return Ok(Some(record));
         }
-        let text = read_secret(&self.directory.path(RETIRED_DIRECTORY).join(image.to_string()));
-        Ok(text.ok().and_then(|text| serde_json::from_str(&text).ok()))
+        let json = read_secret(&self.directory.path(RETIRED_DIRECTORY).join(image.to_string()));
+        Ok(json.ok().and_then(|json| serde_json::from_str(&json).ok()))
     }
 
-    pub(crate) fn save_retired_record(&self, record: &KeptPicture) -> Result<(), SecretsError> {
-        let text = serde_json::to_string(record).expect("names and ids are JSON");
-        self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &text)
+    pub(crate) fn save_retired_record(&self, record: &CatalogEntry) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(record).expect("names and ids are JSON");
+        self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &json)
     }
 
     /// Returns all of the user's catalog entries.
-    pub fn pictures(&self) -> Result<Vec<KeptPicture>, SecretsError> {
-        pictures_beginning_with("", &self.directory)
+    pub fn catalog_entries(&self) -> Result<Vec<CatalogEntry>, SecretsError> {
+        read_entries_with_prefix("", &self.directory)
     }
 
     /// Returns the catalog entry for `image`, if any.
-    pub fn picture(&self, image: ImageId) -> Result<Option<KeptPicture>, SecretsError> {
-        Ok(pictures_beginning_with(&image.to_string(), &self.directory)?.pop())
+    pub fn catalog_entry(&self, image: ImageId) -> Result<Option<CatalogEntry>, SecretsError> {
+        Ok(read_entries_with_prefix(&image.to_string(), &self.directory)?.pop())
     }
 }
 
 impl KeyStore {
-    /// Returns the catalog entries of all local users whose image ID starts with `beginning`.
-    pub fn pictures(&self, beginning: &str) -> Result<Vec<KeptPicture>, SecretsError> {
-        let mut found = Vec::new();
-        for cluster in directories_in(&self.0)? {
-            for user in directories_in(&cluster)? {
-                found.extend(pictures_beginning_with(beginning, &user)?);
+    /// Returns the catalog entries of all local users whose image ID starts with `prefix`.
+    pub fn catalog_entries(&self, prefix: &str) -> Result<Vec<CatalogEntry>, SecretsError> {
+        let mut entries = Vec::new();
+        for cluster in subdirectories(&self.0)? {
+            for user in subdirectories(&cluster)? {
+                entries.extend(read_entries_with_prefix(prefix, &user)?);
             }
         }
-        Ok(found)
+        Ok(entries)
     }
 }
 
-fn directories_in(directory: &SecretDirectory) -> Result<Vec<SecretDirectory>, SecretsError> {
+fn subdirectories(directory: &SecretDirectory) -> Result<Vec<SecretDirectory>, SecretsError> {
     let names = directory.names()?;
     let directories = names.iter().map(|name| directory.path(name)).filter(|path| path.is_dir());
     directories.map(|path| SecretDirectory::open(&path)).collect()
 }
 
-fn pictures_beginning_with(beginning: &str, of_user: &SecretDirectory) -> Result<Vec<KeptPicture>, SecretsError> {
-    if !of_user.has(DIRECTORY) {
+fn read_entries_with_prefix(prefix: &str, user_directory: &SecretDirectory) -> Result<Vec<CatalogEntry>, SecretsError> {
+    if !user_directory.has(CATALOG_DIRECTORY) {
         return Ok(Vec::new());
     }
-    let directory = of_user.child(DIRECTORY)?;
-    let mut found = Vec::new();
-    for name in directory.names()?.iter().filter(|name| name.starts_with(beginning)) {
-        let text = read_secret(&directory.path(name))?;
+    let directory = user_directory.child(CATALOG_DIRECTORY)?;
+    let mut entries = Vec::new();
+    for name in directory.names()?.iter().filter(|name| name.starts_with(prefix)) {
+        let json = read_secret(&directory.path(name))?;
         // Skip files left incomplete by a crash or written by other programs.
-        found.extend(serde_json::from_str(&text).ok());
+        entries.extend(serde_json::from_str(&json).ok());
     }
-    Ok(found)
+    Ok(entries)
 }

@@ -13,7 +13,7 @@ use super::KeyStore;
 use crate::api::Cluster;
 
 /// The suffix of cluster records, which are stored next to each cluster's key directory.
-const ENDING: &str = ".json";
+const FILE_SUFFIX: &str = ".json";
 
 /// Checks that the records refer to at most one cluster. Records that share an address count as one cluster, because
 /// the server was reinstalled or two networks use the same private addresses. The cluster that responds at that address
@@ -21,17 +21,18 @@ const ENDING: &str = ".json";
 ///
 /// # Errors
 /// Returns all records if they refer to several clusters.
-pub fn only_one(clusters: Vec<JoinedCluster>) -> Result<Vec<JoinedCluster>, Vec<JoinedCluster>> {
-    let first: BTreeSet<&String> = clusters.iter().take(1).flat_map(|cluster| &cluster.nodes).collect();
-    let is_one = clusters.iter().all(|cluster| cluster.nodes.iter().any(|node| first.contains(node)));
-    if is_one { Ok(clusters) } else { Err(clusters) }
+pub fn require_single_cluster(clusters: Vec<JoinedCluster>) -> Result<Vec<JoinedCluster>, Vec<JoinedCluster>> {
+    let first_addresses: BTreeSet<&String> = clusters.iter().take(1).flat_map(|cluster| &cluster.nodes).collect();
+    let is_same_cluster =
+        clusters.iter().all(|cluster| cluster.nodes.iter().any(|node| first_addresses.contains(node)));
+    if is_same_cluster { Ok(clusters) } else { Err(clusters) }
 }
 
 impl KeyStore {
     /// Returns the clusters that this machine has joined.
     pub fn clusters(&self) -> Result<Vec<JoinedCluster>, SecretsError> {
         let mut clusters = Vec::new();
-        for name in self.0.names()?.iter().filter(|name| name.ends_with(ENDING)) {
+        for name in self.0.names()?.iter().filter(|name| name.ends_with(FILE_SUFFIX)) {
             // Skip files written by other programs.
             clusters.extend(serde_json::from_str::<JoinedCluster>(&read_secret(&self.0.path(name))?).ok());
         }
@@ -40,38 +41,38 @@ impl KeyStore {
     }
 
     /// Returns the connection details for `cluster`, if this machine has joined it.
-    pub fn joined(&self, cluster: ClusterId) -> Result<Option<JoinedCluster>, SecretsError> {
-        Ok(self.clusters()?.into_iter().find(|known| known.cluster == cluster))
+    pub fn find_cluster(&self, cluster: ClusterId) -> Result<Option<JoinedCluster>, SecretsError> {
+        Ok(self.clusters()?.into_iter().find(|joined| joined.cluster == cluster))
     }
 
-    /// Durably records the connection details of a cluster that has just responded with `about`.
-    pub fn remember(&self, cluster: &Cluster, about: &ClusterIdentity) -> Result<(), SecretsError> {
+    /// Durably records the connection details of a cluster that has just responded with `identity`.
+    pub fn remember_cluster(&self, cluster: &Cluster, identity: &ClusterIdentity) -> Result<(), SecretsError> {
         let settings = &cluster.shared.settings;
         let has_tls = |url: &String| url.starts_with("https:");
-        let Some(answered) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
-        let mut nodes: Vec<String> = about.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
+        let Some(responding_url) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
+        let mut nodes: Vec<String> = identity.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
         // A client that connects indirectly, e.g. through a proxy, cannot reach the members at their advertised
         // addresses.
-        if !nodes.contains(&answered) {
+        if !nodes.contains(&responding_url) {
             nodes = settings.nodes.iter().map(|node| node.url.clone()).filter(has_tls).collect();
         }
-        let known = self.joined(about.cluster_id)?;
-        let mut authorities = settings.credentials.authorities.clone();
+        let saved = self.find_cluster(identity.cluster_id)?;
+        let mut ca_certs = settings.credentials.authorities.clone();
         // The request may also have trusted the CAs of other clusters.
-        if let Some(known) = known.as_ref().map(JoinedCluster::authorities)
-            && known.iter().any(|authority| authorities.contains(authority))
+        if let Some(saved_cas) = saved.as_ref().map(JoinedCluster::authorities)
+            && saved_cas.iter().any(|ca_cert| ca_certs.contains(ca_cert))
         {
-            authorities = known;
+            ca_certs = saved_cas;
         }
-        let now = JoinedCluster::new(about.cluster_id, nodes, &authorities);
-        if known.as_ref() == Some(&now) { Ok(()) } else { self.keep(&now) }
+        let updated = JoinedCluster::new(identity.cluster_id, nodes, &ca_certs);
+        if saved.as_ref() == Some(&updated) { Ok(()) } else { self.save_cluster(&updated) }
     }
 
     /// Durably saves a cluster's connection details.
-    pub(super) fn keep(&self, joined: &JoinedCluster) -> Result<(), SecretsError> {
-        let text = serde_json::to_string(joined).expect("texts are JSON");
+    pub(super) fn save_cluster(&self, joined: &JoinedCluster) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(joined).expect("texts are JSON");
         let _lock = self.0.lock()?;
-        self.0.write(&format!("{}{ENDING}", KeyStore::cluster_name(joined.cluster)), &text)
+        self.0.write(&format!("{}{FILE_SUFFIX}", KeyStore::cluster_dir_name(joined.cluster)), &json)
     }
 }
 
@@ -80,16 +81,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clusters_at_the_same_address_are_one_and_others_must_be_chosen() {
+    fn clusters_are_ambiguous_unless_they_share_an_address() {
         let cluster = |id: u8, nodes: &[&str]| {
             let nodes = nodes.iter().map(|node| format!("https://{node}")).collect();
             JoinedCluster::new(ClusterId([id; 32]), nodes, &[])
         };
         let old = cluster(1, &["192.168.1.10:8001", "192.168.1.10:8002"]);
         let new = cluster(2, &["192.168.1.10:8002"]);
-        let elsewhere = cluster(3, &["10.0.0.1:8001"]);
-        assert_eq!(only_one(Vec::new()).unwrap(), []);
-        assert_eq!(only_one(vec![old.clone(), new.clone()]).unwrap().len(), 2);
-        assert!(only_one(vec![old, elsewhere, new]).is_err());
+        let unrelated = cluster(3, &["10.0.0.1:8001"]);
+        assert_eq!(require_single_cluster(Vec::new()).unwrap(), []);
+        assert_eq!(require_single_cluster(vec![old.clone(), new.clone()]).unwrap().len(), 2);
+        assert!(require_single_cluster(vec![old, unrelated, new]).is_err());
     }
 }

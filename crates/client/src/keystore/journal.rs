@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Identity;
 
 /// The maximum number of bytes read from an entry.
-const ENTRY_LIMIT: u64 = 4096;
+const MAX_ENTRY_BYTES: u64 = 4096;
 
 /// A journal entry. Its file lock prevents the user's other processes from sending the same request.
 #[derive(Debug)]
@@ -31,19 +31,19 @@ pub struct JournalEntry {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Entry {
+struct JournalRecord {
     id: RequestId,
     action: ImageAction,
 }
 
 impl JournalEntry {
-    /// Locks and returns the pending entry for this action on `image`, or durably creates one with the ID `fresh`. A
+    /// Locks and returns the pending entry for this action on `image`, or durably creates one with the ID `new_id`. A
     /// pending entry's action may have different parameters than `action`.
-    pub fn take(
+    pub fn acquire(
         identity: &Identity,
         image: ImageId,
         action: ImageAction,
-        fresh: RequestId,
+        new_id: RequestId,
     ) -> Result<JournalEntry, SecretsError> {
         let directory = identity.directory.child("journal")?;
         let name = match action {
@@ -51,12 +51,12 @@ impl JournalEntry {
             _ => image.to_string(),
         };
         let mut file = directory.open_locked(&name)?;
-        let unusable = |source| SecretsError::Unusable { path: directory.path(&name), source };
+        let io_error = |source| SecretsError::Unusable { path: directory.path(&name), source };
         // Entries are written before the request is sent, so a torn entry was never used and can be overwritten.
-        if let Some(Entry { id, action }) = read(&mut file).map_err(unusable)? {
+        if let Some(JournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
             return Ok(JournalEntry { directory, name, id, action, is_repeated: true, _file: file });
         }
-        let mut line = serde_json::to_vec(&Entry { id: fresh, action }).expect("ids and numbers are JSON");
+        let mut line = serde_json::to_vec(&JournalRecord { id: new_id, action }).expect("ids and numbers are JSON");
         line.push(b'\n');
         let write = |file: &mut File| {
             file.set_len(0)?;
@@ -64,14 +64,14 @@ impl JournalEntry {
             file.write_all(&line)?;
             file.sync_all()
         };
-        write(&mut file).map_err(unusable)?;
-        Ok(JournalEntry { directory, name, id: fresh, action, is_repeated: false, _file: file })
+        write(&mut file).map_err(io_error)?;
+        Ok(JournalEntry { directory, name, id: new_id, action, is_repeated: false, _file: file })
     }
 
     /// Whether a view of `image` was requested but the image has not been displayed or saved yet.
-    pub fn is_view_open(identity: &Identity, image: ImageId) -> Result<bool, SecretsError> {
+    pub fn has_pending_view(identity: &Identity, image: ImageId) -> Result<bool, SecretsError> {
         let directory = identity.directory.child("journal")?;
-        Ok(std::fs::metadata(directory.path(&image.to_string())).is_ok_and(|entry| entry.len() > 0))
+        Ok(std::fs::metadata(directory.path(&image.to_string())).is_ok_and(|metadata| metadata.len() > 0))
     }
 
     /// Removes the entry. Call this once the request has completed or been rejected.
@@ -80,8 +80,8 @@ impl JournalEntry {
     }
 }
 
-fn read(file: &mut File) -> std::io::Result<Option<Entry>> {
+fn read_record(file: &mut File) -> std::io::Result<Option<JournalRecord>> {
     let mut bytes = Vec::new();
-    file.take(ENTRY_LIMIT).read_to_end(&mut bytes)?;
+    file.take(MAX_ENTRY_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes.strip_suffix(b"\n").and_then(|line| serde_json::from_slice(line).ok()))
 }

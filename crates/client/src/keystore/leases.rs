@@ -8,11 +8,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{Released, SealedFor, UserSecret, open, seal};
+use image_cloud_base::identity::{SealContext, UserSecret, ViewKey, open, seal};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::user::{Date, PublicKey};
-use image_cloud_base::time::local_date;
-use image_cloud_base::units::format::count;
+use image_cloud_base::protocol::user::{PublicKey, UnixMillis};
+use image_cloud_base::time::format_local;
+use image_cloud_base::units::format::pluralize;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -35,14 +35,14 @@ pub enum LeaseError {
     Unreadable { image: ImageId },
     #[error("no views of this image are leased here: `client lease IMAGE --views 2 --for 24h` pays some in advance")]
     None,
-    #[error("the lease ended at {}: lease anew, or view where a node is reached", local_date(.until.0))]
-    Expired { until: Date },
+    #[error("the lease ended at {}: lease anew, or view where a node is reached", format_local(.until.0))]
+    Expired { until: UnixMillis },
     /// Another process replaced the keys after they were loaded.
     #[error("the keys of {name} were changed meanwhile: call once more")]
     KeysReplaced { name: String },
     #[error("all leased views of this image are spent: lease more, or view where a node is reached")]
     Spent,
-    #[error("{} left of this lease, not {asked}", count(*.left, "view is", "views are"))]
+    #[error("{} left of this lease, not {asked}", pluralize(*.left, "view is", "views are"))]
     NotSoMany { left: u64, asked: u64 },
 }
 
@@ -56,7 +56,7 @@ pub struct Lease {
     /// The number of views remaining.
     pub left: u64,
     /// The expiration time.
-    pub until: Date,
+    pub until: UnixMillis,
     /// The request ID and view count of a pending return.
     pub returning: Option<(RequestId, u64)>,
 }
@@ -65,7 +65,7 @@ pub struct Lease {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLeases {
     /// The image key and the other data released by a view.
-    pub released: Released,
+    pub released: ViewKey,
     /// The leases, oldest first.
     pub leases: Vec<Lease>,
 }
@@ -75,19 +75,19 @@ impl<'a> LeaseStore<'a> {
     ///
     /// # Errors
     /// Fails if the directory cannot be created or is accessible to other accounts.
-    pub fn of(identity: &'a Identity) -> Result<LeaseStore<'a>, SecretsError> {
+    pub fn open(identity: &'a Identity) -> Result<LeaseStore<'a>, SecretsError> {
         Ok(LeaseStore { directory: identity.directory.child("leases")?, identity })
     }
 
     /// Stores a lease. Does nothing if it is already stored.
-    pub fn add(&self, image: ImageId, released: Released, lease: Lease) -> Result<(), LeaseError> {
+    pub fn add(&self, image: ImageId, view_key: ViewKey, lease: Lease) -> Result<(), LeaseError> {
         let _lock = self.directory.lock()?;
-        let mut leased = self.read(image)?.unwrap_or(StoredLeases { released, leases: Vec::new() });
-        if leased.leases.iter().any(|known| known.id == lease.id) {
+        let mut stored = self.read(image)?.unwrap_or(StoredLeases { released: view_key, leases: Vec::new() });
+        if stored.leases.iter().any(|existing| existing.id == lease.id) {
             return Ok(());
         }
-        leased.leases.push(lease);
-        self.write(image, &leased)
+        stored.leases.push(lease);
+        self.write(image, &stored)
     }
 
     /// Returns the leases of an image.
@@ -96,23 +96,23 @@ impl<'a> LeaseStore<'a> {
         self.read(image)
     }
 
-    /// Calls `use_it` with the key and, if it succeeds, durably spends one leased view. Returns its output and the
+    /// Calls `use_key` with the key and, if it succeeds, durably spends one leased view. Returns its output and the
     /// number of views remaining.
     pub fn spend<T, E: From<LeaseError>>(
         &self,
         image: ImageId,
-        now: Date,
-        use_it: impl FnOnce(&Released) -> Result<T, E>,
+        now: UnixMillis,
+        use_key: impl FnOnce(&ViewKey) -> Result<T, E>,
     ) -> Result<(T, u64), E> {
         let _lock = self.directory.lock().map_err(LeaseError::Store)?;
         self.check_keys()?;
-        let mut leased = self.read(image)?.ok_or(LeaseError::None)?;
-        let index = lease_to_spend(&leased.leases, now)?;
-        let used = use_it(&leased.released)?;
-        leased.leases[index].left -= 1;
-        self.write(image, &leased)?;
+        let mut stored = self.read(image)?.ok_or(LeaseError::None)?;
+        let index = lease_to_spend(&stored.leases, now)?;
+        let output = use_key(&stored.released)?;
+        stored.leases[index].left -= 1;
+        self.write(image, &stored)?;
         let is_valid = |lease: &&Lease| lease.until > now;
-        Ok((used, leased.leases.iter().filter(is_valid).map(|lease| lease.left).sum()))
+        Ok((output, stored.leases.iter().filter(is_valid).map(|lease| lease.left).sum()))
     }
 
     /// Durably removes views from a lease before they are returned to the cluster. Returns the lease, the request ID
@@ -121,50 +121,50 @@ impl<'a> LeaseStore<'a> {
         &self,
         image: ImageId,
         views: u64,
-        now: Date,
-        fresh: RequestId,
+        now: UnixMillis,
+        new_id: RequestId,
     ) -> Result<(Lease, RequestId, u64), LeaseError> {
         let _lock = self.directory.lock()?;
-        let mut leased = self.read(image)?.ok_or(LeaseError::None)?;
-        if let Some(lease) = leased.leases.iter().find(|lease| lease.returning.is_some())
+        let mut stored = self.read(image)?.ok_or(LeaseError::None)?;
+        if let Some(lease) = stored.leases.iter().find(|lease| lease.returning.is_some())
             && let Some((id, views)) = lease.returning
         {
             return Ok((lease.clone(), id, views));
         }
-        let index = lease_to_spend(&leased.leases, now)?;
-        let lease = &mut leased.leases[index];
+        let index = lease_to_spend(&stored.leases, now)?;
+        let lease = &mut stored.leases[index];
         if views == 0 || views > lease.left {
             return Err(LeaseError::NotSoMany { left: lease.left, asked: views });
         }
         lease.left -= views;
-        lease.returning = Some((fresh, views));
+        lease.returning = Some((new_id, views));
         let lease = lease.clone();
-        self.write(image, &leased)?;
-        Ok((lease, fresh, views))
+        self.write(image, &stored)?;
+        Ok((lease, new_id, views))
     }
 
-    /// Completes a return. Unless `is_done` is set, the cluster rejected the return and the views are restored to the
+    /// Completes a return. Unless `accepted` is set, the cluster rejected the return and the views are restored to the
     /// lease.
-    pub fn end_return(&self, image: ImageId, request: RequestId, is_done: bool) -> Result<(), LeaseError> {
+    pub fn finish_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), LeaseError> {
         let _lock = self.directory.lock()?;
-        let Some(mut leased) = self.read(image)? else { return Ok(()) };
-        for lease in &mut leased.leases {
+        let Some(mut stored) = self.read(image)? else { return Ok(()) };
+        for lease in &mut stored.leases {
             if let Some((_, views)) = lease.returning.take_if(|(id, _)| *id == request)
-                && !is_done
+                && !accepted
             {
                 lease.left += views;
             }
         }
-        self.write(image, &leased)
+        self.write(image, &stored)
     }
 
     /// Reseals all leases to the user's new key. Returns the store's file lock, which prevents other processes from
     /// writing a lease under the old key.
-    pub(super) fn seal_anew(&self, to: &PublicKey) -> Result<File, LeaseError> {
+    pub(super) fn reseal(&self, recipient_key: &PublicKey) -> Result<File, LeaseError> {
         let lock = self.directory.lock()?;
         for image in self.directory.names()?.iter().filter_map(|name| name.parse().ok()) {
             match self.read(image) {
-                Ok(Some(leased)) => self.write_to(image, &leased, to)?,
+                Ok(Some(stored)) => self.write_to(image, &stored, recipient_key)?,
                 Ok(None) => {}
                 // An unreadable lease is already unusable and must not block the rotation of compromised keys.
                 Err(error @ LeaseError::Unreadable { .. }) => log::warn!("{error}"),
@@ -174,9 +174,9 @@ impl<'a> LeaseStore<'a> {
         Ok(lock)
     }
 
-    fn purpose(&self, image: ImageId) -> SealedFor {
+    fn seal_context(&self, image: ImageId) -> SealContext {
         let signer = self.identity.signer();
-        SealedFor::Lease { cluster: signer.cluster, image, user: signer.user }
+        SealContext::Lease { cluster: signer.cluster, image, user: signer.user }
     }
 
     fn read(&self, image: ImageId) -> Result<Option<StoredLeases>, LeaseError> {
@@ -186,42 +186,42 @@ impl<'a> LeaseStore<'a> {
         }
         let text = read_secret(&self.directory.path(&name))?;
         let sealed = BASE64_STANDARD.decode(text.trim()).ok();
-        let open = |secret: &UserSecret| open(sealed.as_deref()?, secret, &self.purpose(image));
-        let plain = self.identity.secrets().find_map(open).map(zeroize::Zeroizing::new);
-        let leased = plain.and_then(|plain| codec::decode(&plain).ok());
-        leased.map(Some).ok_or(LeaseError::Unreadable { image })
+        let try_unseal = |secret: &UserSecret| open(sealed.as_deref()?, secret, &self.seal_context(image));
+        let plaintext = self.identity.secrets().find_map(try_unseal).map(zeroize::Zeroizing::new);
+        let stored = plaintext.and_then(|plaintext| codec::decode(&plaintext).ok());
+        stored.map(Some).ok_or(LeaseError::Unreadable { image })
     }
 
     /// Fails if another process has replaced the user's keys.
     fn check_keys(&self) -> Result<(), LeaseError> {
-        if self.identity.is_present()? {
+        if self.identity.is_current()? {
             return Ok(());
         }
         Err(LeaseError::KeysReplaced { name: self.identity.name().to_owned() })
     }
 
-    fn write(&self, image: ImageId, leased: &StoredLeases) -> Result<(), LeaseError> {
+    fn write(&self, image: ImageId, stored: &StoredLeases) -> Result<(), LeaseError> {
         self.check_keys()?;
-        self.write_to(image, leased, &self.identity.signer().keys().agreement)
+        self.write_to(image, stored, &self.identity.signer().keys().agreement)
     }
 
-    fn write_to(&self, image: ImageId, leased: &StoredLeases, to: &PublicKey) -> Result<(), LeaseError> {
+    fn write_to(&self, image: ImageId, stored: &StoredLeases, recipient_key: &PublicKey) -> Result<(), LeaseError> {
         let unreadable = || LeaseError::Unreadable { image };
-        let plain = zeroize::Zeroizing::new(codec::encode(leased).map_err(|_| unreadable())?);
-        let sealed = seal(&plain, to, &self.purpose(image)).ok_or_else(unreadable)?;
+        let plaintext = zeroize::Zeroizing::new(codec::encode(stored).map_err(|_| unreadable())?);
+        let sealed = seal(&plaintext, recipient_key, &self.seal_context(image)).ok_or_else(unreadable)?;
         Ok(self.directory.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))?)
     }
 }
 
 /// Returns the index of the earliest-expiring valid lease that has views left.
-fn lease_to_spend(leases: &[Lease], now: Date) -> Result<usize, LeaseError> {
-    let with_views = || leases.iter().enumerate().filter(|(_, lease)| lease.left > 0);
-    let valid = with_views().filter(|(_, lease)| lease.until > now).min_by_key(|(_, lease)| lease.until);
+fn lease_to_spend(leases: &[Lease], now: UnixMillis) -> Result<usize, LeaseError> {
+    let non_empty = || leases.iter().enumerate().filter(|(_, lease)| lease.left > 0);
+    let valid = non_empty().filter(|(_, lease)| lease.until > now).min_by_key(|(_, lease)| lease.until);
     if let Some((index, _)) = valid {
         return Ok(index);
     }
-    match with_views().map(|(_, lease)| lease.until).max() {
-        Some(until) => Err(LeaseError::Expired { until }),
+    match non_empty().map(|(_, lease)| lease.until).max() {
+        Some(expired_at) => Err(LeaseError::Expired { until: expired_at }),
         None => Err(LeaseError::Spent),
     }
 }

@@ -15,13 +15,13 @@ use std::iter;
 use std::path::Path;
 use std::sync::OnceLock;
 
-pub use catalog::{KeptPicture, OriginalHash};
-pub use clusters::only_one;
+pub use catalog::{CatalogEntry, OriginalHash};
+pub use clusters::require_single_cluster;
 pub use journal::JournalEntry;
 pub use leases::{Lease, LeaseError, LeaseStore, StoredLeases};
 
 use image_cloud_base::config::secrets::{
-    IdentityFile, Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, random, read_secret,
+    IdentityFile, Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, random_bytes, read_secret,
 };
 use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::identity::UserSecret;
@@ -30,22 +30,22 @@ use image_cloud_base::time::unix_millis;
 
 use crate::api::Signer;
 
-const IDENTITY: &str = "identity.toml";
-const REGISTERING: &str = "registering.toml";
-const ROTATING: &str = "rotating.toml";
+const IDENTITY_FILE: &str = "identity.toml";
+const REGISTERING_FILE: &str = "registering.toml";
+const ROTATING_FILE: &str = "rotating.toml";
 /// The file name prefix of replaced keys, and the maximum number that are loaded.
-const REPLACED: &str = "replaced-";
-const MOST_REPLACED: usize = 8;
+const REPLACED_KEY_PREFIX: &str = "replaced-";
+const MAX_REPLACED_KEYS: usize = 8;
 
 /// The number of cluster ID digits in a directory name.
-const CLUSTER_DIGITS: usize = 16;
+const CLUSTER_ID_PREFIX_LEN: usize = 16;
 
 /// The keys of all cluster users under one OS account.
 #[derive(Debug)]
 pub struct KeyStore(SecretDirectory);
 
 /// A callback that prompts for the named user's passphrase.
-pub type AskPassphrase<'a> = &'a dyn Fn(&str) -> Result<Passphrase, SecretsError>;
+pub type PassphrasePrompt<'a> = &'a dyn Fn(&str) -> Result<Passphrase, SecretsError>;
 
 /// One user's keys.
 #[derive(Debug)]
@@ -69,15 +69,15 @@ impl KeyStore {
         Ok(KeyStore(SecretDirectory::create(directory)?))
     }
 
-    fn cluster_name(cluster: ClusterId) -> String {
-        cluster.to_string()[..CLUSTER_DIGITS].to_owned()
+    fn cluster_dir_name(cluster: ClusterId) -> String {
+        cluster.to_string()[..CLUSTER_ID_PREFIX_LEN].to_owned()
     }
 
-    fn directory(&self, cluster: ClusterId, name: &str) -> Result<SecretDirectory, SecretsError> {
+    fn user_directory(&self, cluster: ClusterId, name: &str) -> Result<SecretDirectory, SecretsError> {
         // Prevent path traversal through user names such as "..".
-        let is_dots = name.chars().all(|letter| letter == '.');
+        let is_dots = name.chars().all(|c| c == '.');
         let name = if is_dots { format!("dots-{}", name.len()) } else { name.replace('/', "_") };
-        self.0.child(&KeyStore::cluster_name(cluster))?.child(&name)
+        self.0.child(&KeyStore::cluster_dir_name(cluster))?.child(&name)
     }
 
     /// Returns the names of the users who have keys for `cluster`.
@@ -85,16 +85,16 @@ impl KeyStore {
     /// # Errors
     /// Fails if the store cannot be read or is accessible to other accounts.
     pub fn names(&self, cluster: ClusterId) -> Result<Vec<String>, SecretsError> {
-        let name = KeyStore::cluster_name(cluster);
+        let name = KeyStore::cluster_dir_name(cluster);
         if !self.0.has(&name) {
             return Ok(Vec::new());
         }
         let directory = self.0.child(&name)?;
         let mut names = Vec::new();
         for entry in directory.names()? {
-            let path = directory.path(&entry).join(IDENTITY);
+            let path = directory.path(&entry).join(IDENTITY_FILE);
             if path.exists() {
-                names.push(read_file(&path)?.name);
+                names.push(read_identity_file(&path)?.name);
             }
         }
         Ok(names)
@@ -104,12 +104,12 @@ impl KeyStore {
     ///
     /// # Errors
     /// Fails if the keys are missing or unreadable, or if the passphrase is wrong.
-    pub fn load(&self, cluster: ClusterId, name: &str, ask: AskPassphrase<'_>) -> Result<Identity, SecretsError> {
-        let directory = self.directory(cluster, name)?;
-        let file = read_file(&directory.path(IDENTITY))?;
-        let identity = Identity::unlock(directory, file, ask)?;
+    pub fn load(&self, cluster: ClusterId, name: &str, prompt: PassphrasePrompt<'_>) -> Result<Identity, SecretsError> {
+        let directory = self.user_directory(cluster, name)?;
+        let file = read_identity_file(&directory.path(IDENTITY_FILE))?;
+        let identity = Identity::unlock(directory, file, prompt)?;
         if identity.signer.cluster != cluster {
-            return Err(SecretsError::NoIdentity { path: identity.directory.path(IDENTITY) });
+            return Err(SecretsError::NoIdentity { path: identity.directory.path(IDENTITY_FILE) });
         }
         Ok(identity)
     }
@@ -123,27 +123,27 @@ impl KeyStore {
         cluster: ClusterId,
         name: &str,
         passphrase: Option<&Passphrase>,
-        ask: AskPassphrase<'_>,
+        prompt: PassphrasePrompt<'_>,
     ) -> Result<Identity, SecretsError> {
-        let directory = self.directory(cluster, name)?;
+        let directory = self.user_directory(cluster, name)?;
         let _lock = directory.lock()?;
-        if directory.has(IDENTITY) {
-            return Err(SecretsError::KeysExist { path: directory.path(IDENTITY) });
+        if directory.has(IDENTITY_FILE) {
+            return Err(SecretsError::KeysExist { path: directory.path(IDENTITY_FILE) });
         }
-        if directory.has(REGISTERING) {
-            let mut file = read_file(&directory.path(REGISTERING))?;
-            if let (Some(passphrase), false) = (passphrase, file.is_locked()) {
+        if directory.has(REGISTERING_FILE) {
+            let mut file = read_identity_file(&directory.path(REGISTERING_FILE))?;
+            if let (Some(passphrase), false) = (passphrase, file.is_encrypted()) {
                 // The first attempt had no passphrase, so encrypt its keys now.
                 file = IdentityFile::new(cluster, file.user, name, &*file.secret(None)?, Some(passphrase))?;
-                directory.write(REGISTERING, &file.text())?;
+                directory.write(REGISTERING_FILE, &file.text())?;
             }
-            return Identity::unlock(directory, file, ask);
+            return Identity::unlock(directory, file, prompt);
         }
-        let bytes = zeroize::Zeroizing::new(random::<SECRET_BYTES>()?);
+        let bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
         let secret = UserSecret::from_bytes(&bytes);
         let user = secret.public().user();
         let file = IdentityFile::new(cluster, user, name, &bytes, passphrase)?;
-        directory.write(REGISTERING, &file.text())?;
+        directory.write(REGISTERING_FILE, &file.text())?;
         let signer = Signer::new(cluster, user, secret);
         let (passphrase, replaced) = (passphrase.cloned(), OnceLock::new());
         Ok(Identity { directory, file, signer, passphrase, next: None, replaced })
@@ -154,19 +154,19 @@ impl KeyStore {
     /// # Errors
     /// Fails if the file contains no keys, or if keys already exist for that name.
     pub fn import(&self, path: &Path) -> Result<IdentityFile, SecretsError> {
-        let mut file = read_file(path)?;
+        let mut file = read_identity_file(path)?;
         if image_cloud_base::protocol::user::check_name(&file.name).is_err() {
             return Err(SecretsError::NoIdentity { path: path.to_owned() });
         }
-        let directory = self.directory(file.cluster, &file.name)?;
+        let directory = self.user_directory(file.cluster, &file.name)?;
         let _lock = directory.lock()?;
-        if directory.has(IDENTITY) {
-            return Err(SecretsError::KeysExist { path: directory.path(IDENTITY) });
+        if directory.has(IDENTITY_FILE) {
+            return Err(SecretsError::KeysExist { path: directory.path(IDENTITY_FILE) });
         }
         if let Some(joined) = file.joined.take() {
-            self.keep(&joined)?;
+            self.save_cluster(&joined)?;
         }
-        directory.write(IDENTITY, &file.text())?;
+        directory.write(IDENTITY_FILE, &file.text())?;
         Ok(file)
     }
 }
@@ -175,15 +175,15 @@ impl Identity {
     fn unlock(
         directory: SecretDirectory,
         file: IdentityFile,
-        ask: AskPassphrase<'_>,
+        prompt: PassphrasePrompt<'_>,
     ) -> Result<Identity, SecretsError> {
-        let passphrase = file.is_locked().then(|| ask(&file.name)).transpose()?;
-        let open = |file: &IdentityFile| Ok(UserSecret::from_bytes(&*file.secret(passphrase.as_ref())?));
-        let next = match directory.has(ROTATING) {
-            true => Some(open(&read_file(&directory.path(ROTATING))?)?),
+        let passphrase = file.is_encrypted().then(|| prompt(&file.name)).transpose()?;
+        let decrypt = |file: &IdentityFile| Ok(UserSecret::from_bytes(&*file.secret(passphrase.as_ref())?));
+        let next = match directory.has(ROTATING_FILE) {
+            true => Some(decrypt(&read_identity_file(&directory.path(ROTATING_FILE))?)?),
             false => None,
         };
-        let signer = Signer::new(file.cluster, file.user, open(&file)?);
+        let signer = Signer::new(file.cluster, file.user, decrypt(&file)?);
         Ok(Identity { directory, file, signer, passphrase, next, replaced: OnceLock::new() })
     }
 
@@ -216,20 +216,20 @@ impl Identity {
     }
 
     /// Whether the keys on disk still match the loaded keys. Another process may have replaced them.
-    pub(super) fn is_present(&self) -> Result<bool, SecretsError> {
-        Ok(read_file(&self.directory.path(IDENTITY))? == self.file)
+    pub(super) fn is_current(&self) -> Result<bool, SecretsError> {
+        Ok(read_identity_file(&self.directory.path(IDENTITY_FILE))? == self.file)
     }
 
     /// Returns every key that the user's data may be sealed to: current, pending and replaced.
     pub fn secrets(&self) -> impl Iterator<Item = &UserSecret> {
-        let earlier = iter::once_with(|| self.replaced()).flatten();
-        iter::once(self.signer.secret()).chain(&self.next).chain(earlier)
+        let previous = iter::once_with(|| self.replaced()).flatten();
+        iter::once(self.signer.secret()).chain(&self.next).chain(previous)
     }
 
     /// Returns the file names of the replaced keys, newest first.
     fn replaced_files(&self) -> Vec<String> {
         let mut names = self.directory.names().unwrap_or_default();
-        names.retain(|name| name.starts_with(REPLACED) && name.ends_with(".toml"));
+        names.retain(|name| name.starts_with(REPLACED_KEY_PREFIX) && name.ends_with(".toml"));
         names.reverse();
         names
     }
@@ -243,16 +243,16 @@ impl Identity {
     pub fn replaced(&self) -> &[UserSecret] {
         self.replaced.get_or_init(|| {
             let names = self.replaced_files();
-            let read = |name: &String| {
-                let file = read_file(&self.directory.path(name)).ok()?;
+            let read_key = |name: &String| {
+                let file = read_identity_file(&self.directory.path(name)).ok()?;
                 Some(UserSecret::from_bytes(&*file.secret(self.passphrase.as_ref()).ok()?))
             };
-            names.iter().take(MOST_REPLACED).filter_map(read).collect()
+            names.iter().take(MAX_REPLACED_KEYS).filter_map(read_key).collect()
         })
     }
 
     /// Switches to signing with a replaced key, for when that is the key the cluster has on record.
-    pub fn go_back_to(&mut self, secret: UserSecret) {
+    pub fn revert_to(&mut self, secret: UserSecret) {
         self.signer = Signer::new(self.signer.cluster, self.signer.user, secret);
     }
 
@@ -262,23 +262,23 @@ impl Identity {
     /// Fails on an I/O error, or if another process has stored keys under that name.
     pub fn finish_registration(&mut self, user: UserId) -> Result<(), SecretsError> {
         let _lock = self.directory.lock()?;
-        if self.directory.has(IDENTITY) {
-            return Err(SecretsError::KeysExist { path: self.directory.path(IDENTITY) });
+        if self.directory.has(IDENTITY_FILE) {
+            return Err(SecretsError::KeysExist { path: self.directory.path(IDENTITY_FILE) });
         }
         if user != self.user() {
             // New keys for an existing name keep the original user ID.
             let (cluster, secret) = (self.signer.cluster, self.signer.secret().clone());
             let bytes = zeroize::Zeroizing::new(secret.to_bytes());
             self.file = IdentityFile::new(cluster, user, &self.file.name, &bytes, self.passphrase.as_ref())?;
-            self.directory.write(REGISTERING, &self.file.text())?;
+            self.directory.write(REGISTERING_FILE, &self.file.text())?;
             self.signer = Signer::new(cluster, user, secret);
         }
-        self.directory.rename(REGISTERING, IDENTITY)
+        self.directory.rename(REGISTERING_FILE, IDENTITY_FILE)
     }
 
     /// Deletes the new keys. Call this if registration was permanently rejected.
     pub fn abandon_registration(&self) -> Result<(), SecretsError> {
-        self.directory.remove(REGISTERING)
+        self.directory.remove(REGISTERING_FILE)
     }
 
     /// Generates new keys and persists them next to the current ones. The keys of a pending rotation are reused because
@@ -288,13 +288,13 @@ impl Identity {
             return Ok(next);
         }
         let _lock = self.directory.lock()?;
-        if self.directory.has(ROTATING) {
-            return Err(SecretsError::KeysExist { path: self.directory.path(ROTATING) });
+        if self.directory.has(ROTATING_FILE) {
+            return Err(SecretsError::KeysExist { path: self.directory.path(ROTATING_FILE) });
         }
-        let bytes = zeroize::Zeroizing::new(random::<SECRET_BYTES>()?);
+        let bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
         let IdentityFile { cluster, user, name, .. } = &self.file;
         let file = IdentityFile::new(*cluster, *user, name, &bytes, self.passphrase.as_ref())?;
-        self.directory.write(ROTATING, &file.text())?;
+        self.directory.write(ROTATING_FILE, &file.text())?;
         let next = UserSecret::from_bytes(&bytes);
         let keys = next.public();
         self.next = Some(next);
@@ -310,25 +310,25 @@ impl Identity {
         let Some(next) = self.next.clone() else { return Ok(()) };
         let _lock = self.directory.lock()?;
         // Another process may have finished this rotation and started the next one.
-        let replaced = || LeaseError::KeysReplaced { name: self.file.name.clone() };
-        if !self.is_present()? || !self.directory.has(ROTATING) {
-            return Err(replaced());
+        let replaced_error = || LeaseError::KeysReplaced { name: self.file.name.clone() };
+        if !self.is_current()? || !self.directory.has(ROTATING_FILE) {
+            return Err(replaced_error());
         }
-        let file = read_file(&self.directory.path(ROTATING))?;
+        let file = read_identity_file(&self.directory.path(ROTATING_FILE))?;
         if UserSecret::from_bytes(&*file.secret(self.passphrase.as_ref())?) != next {
-            return Err(replaced());
+            return Err(replaced_error());
         }
-        let _leases = LeaseStore::of(self)?.seal_anew(&next.public().agreement)?;
+        let _lease_lock = LeaseStore::open(self)?.reseal(&next.public().agreement)?;
         // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
-        self.directory.write(&format!("{REPLACED}{:015}.toml", unix_millis()), &self.file.text())?;
-        self.directory.rename(ROTATING, IDENTITY)?;
+        self.directory.write(&format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis()), &self.file.text())?;
+        self.directory.rename(ROTATING_FILE, IDENTITY_FILE)?;
         self.signer = Signer::new(file.cluster, file.user, next);
         (self.file, self.next, self.replaced) = (file, None, OnceLock::new());
         Ok(())
     }
 }
 
-fn read_file(path: &Path) -> Result<IdentityFile, SecretsError> {
+fn read_identity_file(path: &Path) -> Result<IdentityFile, SecretsError> {
     IdentityFile::parse(&read_secret(path)?).ok_or_else(|| SecretsError::NoIdentity { path: path.to_owned() })
 }
 

@@ -6,7 +6,7 @@ mod observer;
 mod overview;
 mod upgrade;
 
-pub use log_comparison::{Held, LogRow, LogTable};
-pub use observer::{Look, Observer};
+pub use log_comparison::{EntryStatus, LogRow, LogTable};
+pub use observer::{Observer, PollResult};
 pub use overview::{NodeOverview, Overview};
-pub use upgrade::Upgrade;
+pub use upgrade::UpgradeStatus;

@@ -12,11 +12,11 @@ use crate::api::{Cluster, NodeReport};
 pub struct Observer {
     cluster: Cluster,
     /// The last event read from each address.
-    last: BTreeMap<String, Event>,
+    last_events: BTreeMap<String, Event>,
 }
 
 /// The result of one poll.
-pub struct Look {
+pub struct PollResult {
     /// Each node's response.
     pub reports: Vec<NodeReport>,
     /// The responses, merged into one overview.
@@ -28,44 +28,44 @@ pub struct Look {
 impl Observer {
     /// Creates an observer with no event history.
     pub fn new(cluster: Cluster) -> Observer {
-        Observer { cluster, last: BTreeMap::new() }
+        Observer { cluster, last_events: BTreeMap::new() }
     }
 
     /// Polls all nodes once. Events from an unreachable node are returned by a later poll.
-    pub async fn look(&mut self) -> Look {
-        self.look_at(|_| true).await
+    pub async fn poll(&mut self) -> PollResult {
+        self.poll_filtered(|_| true).await
     }
 
-    /// Like [`look`](Self::look), but returns only the events of `node`.
-    pub async fn look_for(&mut self, node: NodeId) -> Look {
-        self.look_at(|report| report.node == Some(node)).await
+    /// Like [`poll`](Self::poll), but returns only the events of `node`.
+    pub async fn poll_node(&mut self, node: NodeId) -> PollResult {
+        self.poll_filtered(|report| report.node == Some(node)).await
     }
 
-    async fn look_at(&mut self, is_wanted: impl Fn(&NodeReport) -> bool) -> Look {
+    async fn poll_filtered(&mut self, filter: impl Fn(&NodeReport) -> bool) -> PollResult {
         let reports = self.cluster.status().await;
-        let answering = reports.iter().filter(|report| report.result.is_ok() && is_wanted(report));
-        let asked = answering.map(async |report| {
-            let events = self.news(&report.address, self.last.get(&report.address)).await;
+        let reachable = reports.iter().filter(|report| report.result.is_ok() && filter(report));
+        let requests = reachable.map(async |report| {
+            let events = self.fetch_new_events(&report.address, self.last_events.get(&report.address)).await;
             (report.address.clone(), events)
         });
         let mut events = Vec::new();
-        for (address, news) in join_all(asked).await {
-            if let Some(last) = news.last() {
-                self.last.insert(address, last.clone());
+        for (address, new_events) in join_all(requests).await {
+            if let Some(last) = new_events.last() {
+                self.last_events.insert(address, last.clone());
             }
-            events.extend(news);
+            events.extend(new_events);
         }
         events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
-        Look { overview: Overview::of(&reports), reports, events }
+        PollResult { overview: Overview::from_reports(&reports), reports, events }
     }
 
     /// Fetches a node's events after `last`. If the node has restarted, its sequence numbers begin at 1 again and all
     /// of its events are returned.
-    async fn news(&self, address: &str, last: Option<&Event>) -> Vec<Event> {
+    async fn fetch_new_events(&self, address: &str, last: Option<&Event>) -> Vec<Event> {
         let Some(last) = last else { return self.cluster.events_at(address, 1).await.unwrap_or_default() };
         let Ok(events) = self.cluster.events_at(address, last.seq).await else { return Vec::new() };
         match events_after(last, events) {
-            Some(news) => news,
+            Some(new_events) => new_events,
             None => self.cluster.events_at(address, 1).await.unwrap_or_default(),
         }
     }
@@ -99,7 +99,7 @@ mod tests {
 
     /// Sequence numbers reset to 1 on restart, so they are not enough to detect one.
     #[test]
-    fn a_restart_is_noticed_however_many_events_the_node_has_since() {
+    fn restart_is_detected_regardless_of_event_count() {
         let last = event(7, 100);
         assert_eq!(events_after(&last, vec![event(7, 100), event(8, 101)]), Some(vec![event(8, 101)]));
         assert_eq!(events_after(&last, vec![event(7, 100)]), Some(Vec::new()));

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use image_cloud_base::id::{Load, NodeId};
-use image_cloud_base::protocol::election::Cause;
-use image_cloud_base::protocol::membership::without_majority;
+use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_base::protocol::membership::format_quorum_loss;
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, PeerStatus, RaftRole, Warning};
-use image_cloud_base::time::local_date;
+use image_cloud_base::time::format_local;
 use serde::Serialize;
 
-use super::describe::{self, occasion};
-use super::upgrade::Upgrade;
+use super::describe::{self, describe_cause};
+use super::upgrade::UpgradeStatus;
 use crate::api::{NodeReport, confirmed_coordinator};
 
 /// A node is considered live if a peer received a heartbeat from it within this window.
-const JUST_HEARD_MS: u64 = 1_000;
+const RECENT_CONTACT_WINDOW_MS: u64 = 1_000;
 
 /// The cluster state as reported by its nodes.
 #[derive(Debug, Serialize)]
@@ -23,7 +23,7 @@ pub struct Overview {
     /// The confirmed coordinator of the highest known term.
     pub coordinator: Option<Leadership>,
     /// The cause of the last election, if a reachable node reports it.
-    pub cause: Option<Cause>,
+    pub cause: Option<ElectionCause>,
     /// All nodes, including unreachable ones.
     pub nodes: Vec<NodeOverview>,
 }
@@ -52,15 +52,16 @@ pub struct NodeOverview {
 }
 
 impl Overview {
-    pub fn of(reports: &[NodeReport]) -> Overview {
+    pub fn from_reports(reports: &[NodeReport]) -> Overview {
         let statuses: Vec<&NodeStatus> = reports.iter().filter_map(|report| report.result.as_ref().ok()).collect();
         let commit = statuses.iter().map(|status| status.commit).max().unwrap_or_default();
         let mut nodes: Vec<NodeOverview> =
-            reports.iter().map(|report| NodeOverview::of(report, &statuses, commit)).collect();
+            reports.iter().map(|report| NodeOverview::from_report(report, &statuses, commit)).collect();
         // Add nodes that are known only through their peers, e.g. because --nodes listed a subset.
-        let asked: BTreeSet<NodeId> = nodes.iter().filter_map(|row| row.node).collect();
-        let heard: BTreeSet<NodeId> = statuses.iter().flat_map(|status| &status.peers).map(|peer| peer.node).collect();
-        nodes.extend(heard.difference(&asked).map(|&node| NodeOverview::hearsay(Some(node), None, &statuses)));
+        let queried: BTreeSet<NodeId> = nodes.iter().filter_map(|row| row.node).collect();
+        let peer_ids: BTreeSet<NodeId> =
+            statuses.iter().flat_map(|status| &status.peers).map(|peer| peer.node).collect();
+        nodes.extend(peer_ids.difference(&queried).map(|&node| NodeOverview::from_peers(Some(node), None, &statuses)));
         nodes.sort_by_key(|row| (row.node.is_none(), row.node));
         let coordinator = confirmed_coordinator(&statuses);
         let agreeing = statuses.iter().filter(|status| coordinator.is_some() && status.coordinator == coordinator);
@@ -70,22 +71,22 @@ impl Overview {
     /// Returns one line per problem, with its remedy. Data loss on a majority suppresses all other lines.
     pub fn advice(&self) -> Vec<String> {
         let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
-        let outsiders = self.nodes.iter().filter_map(|row| self.advice_about(row));
+        let outsider_advice = self.nodes.iter().filter_map(|row| self.outsider_advice_for(row));
         if let Some(status) = statuses().find(|status| !status.lost_majority.is_empty()) {
-            return vec![without_majority(&status.lost_majority, status.node)];
+            return vec![format_quorum_loss(&status.lost_majority, status.node)];
         }
-        let standing_by = statuses().filter(|status| status.stands_by && self.coordinator.is_none());
-        let standing_by = standing_by.map(|NodeStatus { node, .. }| {
+        let standby_advice = statuses().filter(|status| status.stands_by && self.coordinator.is_none());
+        let standby_advice = standby_advice.map(|NodeStatus { node, .. }| {
             format!("node {node} stands by: `client restart {node}` lets it take part again")
         });
-        let clocks = statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string);
-        let upgrade = self.upgrade().and_then(|upgrade| upgrade.in_words());
-        outsiders
-            .chain(self.cut_off())
-            .chain(self.bad_links())
-            .chain(standing_by)
-            .chain(self.not_members())
-            .chain(clocks)
+        let clock_warnings = statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string);
+        let upgrade = self.upgrade().and_then(|upgrade| upgrade.describe());
+        outsider_advice
+            .chain(self.partition_warnings())
+            .chain(self.link_warnings())
+            .chain(standby_advice)
+            .chain(self.non_member_warnings())
+            .chain(clock_warnings)
             .chain(self.warnings())
             .chain(upgrade)
             .collect()
@@ -93,80 +94,87 @@ impl Overview {
 
     /// Formats the nodes' health warnings with their start times, merging identical warnings.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let mut told: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
+        let mut nodes_by_warning: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
         for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
             for Warning { text, since_unix_ms, .. } in &status.warnings {
-                let (nodes, since) = told.entry(text).or_insert((Vec::new(), *since_unix_ms));
+                let (nodes, since) = nodes_by_warning.entry(text).or_insert((Vec::new(), *since_unix_ms));
                 nodes.push(status.node);
                 *since = (*since).min(*since_unix_ms);
             }
         }
-        told.into_iter().map(|(text, (nodes, since))| {
-            let warn = if nodes.len() == 1 { "warns" } else { "warn" };
-            format!("{} {warn} since {}: {text}", describe::nodes(&nodes), local_date(since))
+        nodes_by_warning.into_iter().map(|(text, (nodes, since))| {
+            let verb = if nodes.len() == 1 { "warns" } else { "warn" };
+            format!("{} {verb} since {}: {text}", describe::format_nodes(&nodes), format_local(since))
         })
     }
 
     /// Returns one line, with duration and cause, for each node that has no coordinator while others do.
-    pub fn cut_off(&self) -> impl Iterator<Item = String> {
-        let takes_part = |status: &&NodeStatus| !status.is_outsider && !status.stands_by;
-        let statuses = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(takes_part);
+    pub fn partition_warnings(&self) -> impl Iterator<Item = String> {
+        let is_participating = |status: &&NodeStatus| !status.is_outsider && !status.stands_by;
+        let statuses = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(is_participating);
         statuses.filter_map(|status| {
-            let (coordinator, quiet) = (self.coordinator?.node, status.without_quorum_ms?);
+            let (coordinator, no_quorum_ms) = (self.coordinator?.node, status.without_quorum_ms?);
             let problem = status.peers.iter().find(|peer| peer.node == coordinator)?.problem.as_ref();
-            let why = problem.map(|problem| format!("it cannot reach node {coordinator}: {problem}"));
-            let why = why.unwrap_or_else(|| format!("it does not hear node {coordinator}, which coordinates"));
-            (status.node != coordinator)
-                .then(|| format!("node {} has had no coordinator for {} s, as {why}", status.node, quiet / 1000))
+            let reason = problem.map(|problem| format!("it cannot reach node {coordinator}: {problem}"));
+            let reason = reason.unwrap_or_else(|| format!("it does not hear node {coordinator}, which coordinates"));
+            (status.node != coordinator).then(|| {
+                format!("node {} has had no coordinator for {} s, as {reason}", status.node, no_quorum_ms / 1000)
+            })
         })
     }
 
     /// Returns one line for each configured node that is unreachable and not a member.
-    fn not_members(&self) -> impl Iterator<Item = String> {
-        let agrees = |status: &NodeStatus| !status.is_outsider && status.coordinator == self.coordinator;
-        let is_known =
-            self.coordinator.is_some() && self.nodes.iter().filter_map(|row| row.status.as_ref()).any(agrees);
-        let silent = self.nodes.iter().filter(move |row| is_known && !row.answers).filter_map(|row| row.node);
-        let others = self.nodes.iter().filter(|row| row.answers).filter_map(|row| row.address.as_deref());
-        let others = others.collect::<Vec<_>>().join(",");
-        silent.filter(|node| !self.is_member(*node)).map(move |node| {
+    fn non_member_warnings(&self) -> impl Iterator<Item = String> {
+        let has_same_coordinator = |status: &NodeStatus| !status.is_outsider && status.coordinator == self.coordinator;
+        let is_membership_known = self.coordinator.is_some()
+            && self.nodes.iter().filter_map(|row| row.status.as_ref()).any(has_same_coordinator);
+        let unreachable =
+            self.nodes.iter().filter(move |row| is_membership_known && !row.answers).filter_map(|row| row.node);
+        let reachable_addresses = self.nodes.iter().filter(|row| row.answers).filter_map(|row| row.address.as_deref());
+        let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
+        unreachable.filter(|node| !self.is_member(*node)).map(move |node| {
             format!(
                 "node {node} does not answer, and is no member: if it was removed, take its address out of the configuration, or name the \
-                 others: `export CLOUD_NODES={others}`"
+                 others: `export CLOUD_NODES={reachable_addresses}`"
             )
         })
     }
 
     /// Returns one line for each network link that reports a problem but still delivers heartbeats.
-    fn bad_links(&self) -> Vec<String> {
+    fn link_warnings(&self) -> Vec<String> {
         let mut links = BTreeMap::new();
         for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
-            let heard = status.peers.iter().filter(|peer| peer.last_seen_ms.is_some_and(|age| age < JUST_HEARD_MS));
-            for (peer, problem) in heard.filter_map(|peer| Some((peer.node, peer.problem.as_ref()?))) {
-                let ends = (status.node.min(peer), status.node.max(peer));
-                links.entry(ends).or_insert_with(|| format!("node {} to node {peer}: {problem}", status.node));
+            let live_peers =
+                status.peers.iter().filter(|peer| peer.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS));
+            for (peer, problem) in live_peers.filter_map(|peer| Some((peer.node, peer.problem.as_ref()?))) {
+                let endpoints = (status.node.min(peer), status.node.max(peer));
+                links.entry(endpoints).or_insert_with(|| format!("node {} to node {peer}: {problem}", status.node));
             }
         }
         links.into_values().collect()
     }
 
     /// Returns the cluster version and each node's release, or `None` if no node is reachable.
-    pub fn upgrade(&self) -> Option<Upgrade> {
+    pub fn upgrade(&self) -> Option<UpgradeStatus> {
         let members = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(|status| !status.is_outsider);
-        let is_away = |row: &&NodeOverview| row.status.as_ref().is_none_or(|status| status.stands_by);
-        let away = self.nodes.iter().filter(is_away).filter_map(|row| row.node).collect();
-        Upgrade::of(&members.collect::<Vec<_>>(), self.coordinator.map(|coordinator| coordinator.node), away)
+        let is_unavailable = |row: &&NodeOverview| row.status.as_ref().is_none_or(|status| status.stands_by);
+        let unavailable = self.nodes.iter().filter(is_unavailable).filter_map(|row| row.node).collect();
+        UpgradeStatus::from_statuses(
+            &members.collect::<Vec<_>>(),
+            self.coordinator.map(|coordinator| coordinator.node),
+            unavailable,
+        )
     }
 
     /// Whether the reported coordinator is unreachable from this client.
-    pub fn names_a_silent_coordinator(&self) -> bool {
-        let leads = |row: &&NodeOverview| self.coordinator.is_some_and(|leader| row.node == Some(leader.node));
-        self.nodes.iter().find(leads).is_some_and(|row| !row.answers)
+    pub fn is_coordinator_unreachable(&self) -> bool {
+        let is_coordinator = |row: &&NodeOverview| self.coordinator.is_some_and(|leader| row.node == Some(leader.node));
+        self.nodes.iter().find(is_coordinator).is_some_and(|row| !row.answers)
     }
 
     /// Explains why `node` has not joined the cluster and how to fix it. Returns `None` if it has joined.
     pub fn advice_for(&self, node: NodeId) -> Option<String> {
-        self.nodes.iter().filter(|row| row.node == Some(node)).find_map(|row| self.advice_about(row))
+        self.nodes.iter().filter(|row| row.node == Some(node)).find_map(|row| self.outsider_advice_for(row))
     }
 
     /// Whether `node` is waiting to join and none of its incarnations is a member.
@@ -184,22 +192,22 @@ impl Overview {
         members.any(|status| status.peers.iter().any(|peer| peer.node == node))
     }
 
-    fn advice_about(&self, row: &NodeOverview) -> Option<String> {
-        let NodeStatus { node, address, old_copy, role, .. } =
+    fn outsider_advice_for(&self, row: &NodeOverview) -> Option<String> {
+        let NodeStatus { node, address, old_copy: stale_data, role, .. } =
             row.status.as_ref().filter(|status| status.is_outsider)?;
         // A node bound to a wildcard address cannot report the address at which peers reach it.
         let is_unspecified_address = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
-        let asked_at = row.address.as_ref().and_then(|url| url.split("://").last());
-        let address = asked_at.filter(|_| is_unspecified_address).unwrap_or(address);
-        let are_all_outside = self.nodes.iter().filter_map(|row| row.status.as_ref()).all(|status| status.is_outsider);
-        Some(match old_copy {
-            Some(old_copy) => old_copy.advice(*node, address),
+        let queried_address = row.address.as_ref().and_then(|url| url.split("://").last());
+        let address = queried_address.filter(|_| is_unspecified_address).unwrap_or(address);
+        let all_outsiders = self.nodes.iter().filter_map(|row| row.status.as_ref()).all(|status| status.is_outsider);
+        Some(match stale_data {
+            Some(stale_data) => stale_data.recovery_message(*node, address),
             None if *role == RaftRole::Learner => {
                 format!(
                     "node {node} catches up with the log: should it stay a learner, repeat the command that took it in"
                 )
             }
-            None if are_all_outside => {
+            None if all_outsiders => {
                 format!("node {node} keeps out of the cluster: ask again when one of the other nodes answers")
             }
             None if self.is_member(*node) => format!(
@@ -214,30 +222,31 @@ impl Overview {
     pub fn heading(&self) -> String {
         match self.coordinator {
             Some(Leadership { term, node }) => {
-                let why =
-                    self.cause.map_or_else(String::new, |cause| format!(" ({})", occasion(cause, "the one before")));
-                format!("coordinator: node {node} since term {term}{why}")
+                let reason = self
+                    .cause
+                    .map_or_else(String::new, |cause| format!(" ({})", describe_cause(cause, "the one before")));
+                format!("coordinator: node {node} since term {term}{reason}")
             }
-            None => format!("coordinator: none{}", self.why_none()),
+            None => format!("coordinator: none{}", self.no_coordinator_reason()),
         }
     }
 
     /// Returns the text that follows "coordinator: none".
-    fn why_none(&self) -> String {
+    fn no_coordinator_reason(&self) -> String {
         let statuses: Vec<&NodeStatus> = self.nodes.iter().filter_map(|row| row.status.as_ref()).collect();
         if !statuses.is_empty() && statuses.iter().all(|status| status.term.0 == 0) {
             return ", and no node that answers knows of any: a cluster begins when all configured nodes answer one another"
                 .to_owned();
         }
         match statuses.iter().filter_map(|status| status.without_quorum_ms).min() {
-            Some(quiet) => format!(" confirmed, no quorum for {:.1} s", quiet as f64 / 1000.0),
+            Some(no_quorum_ms) => format!(" confirmed, no quorum for {:.1} s", no_quorum_ms as f64 / 1000.0),
             None => " confirmed".to_owned(),
         }
     }
 }
 
 impl NodeOverview {
-    fn of(report: &NodeReport, statuses: &[&NodeStatus], commit: u64) -> NodeOverview {
+    fn from_report(report: &NodeReport, statuses: &[&NodeStatus], commit: u64) -> NodeOverview {
         let address = Some(report.address.clone());
         match &report.result {
             Ok(status) => NodeOverview {
@@ -251,24 +260,25 @@ impl NodeOverview {
                 problem: None,
                 status: Some(status.clone()),
             },
-            Err(problem) => {
-                NodeOverview { problem: Some(problem.clone()), ..NodeOverview::hearsay(report.node, address, statuses) }
-            }
+            Err(problem) => NodeOverview {
+                problem: Some(problem.clone()),
+                ..NodeOverview::from_peers(report.node, address, statuses)
+            },
         }
     }
 
     /// Describes an unreachable node using the report of the peer that saw it most recently.
-    fn hearsay(node: Option<NodeId>, address: Option<String>, statuses: &[&NodeStatus]) -> NodeOverview {
-        let heard = statuses.iter().flat_map(|status| &status.peers).filter(|peer| Some(peer.node) == node);
-        let freshest: Option<&PeerStatus> =
-            heard.filter(|peer| peer.last_seen_ms.is_some()).min_by_key(|peer| peer.last_seen_ms);
+    fn from_peers(node: Option<NodeId>, address: Option<String>, statuses: &[&NodeStatus]) -> NodeOverview {
+        let sightings = statuses.iter().flat_map(|status| &status.peers).filter(|peer| Some(peer.node) == node);
+        let latest: Option<&PeerStatus> =
+            sightings.filter(|peer| peer.last_seen_ms.is_some()).min_by_key(|peer| peer.last_seen_ms);
         NodeOverview {
             node,
             address,
             answers: false,
-            state: freshest.map(|peer| peer.state),
-            load: freshest.map(|peer| peer.load),
-            last_seen_ms: freshest.and_then(|peer| peer.last_seen_ms),
+            state: latest.map(|peer| peer.state),
+            load: latest.map(|peer| peer.load),
+            last_seen_ms: latest.and_then(|peer| peer.last_seen_ms),
             lag: None,
             problem: None,
             status: None,
@@ -276,7 +286,7 @@ impl NodeOverview {
     }
 
     /// Whether the node still acts as leader despite having lost quorum or been superseded in a later term.
-    pub fn is_cut_off(&self, coordinator: Option<Leadership>) -> bool {
+    pub fn is_stale_leader(&self, coordinator: Option<Leadership>) -> bool {
         self.status.as_ref().is_some_and(|status| {
             let is_superseded = coordinator.is_some_and(|coordinator| coordinator.term > status.term);
             status.role == RaftRole::Leader && (is_superseded || status.without_quorum_ms.is_some())

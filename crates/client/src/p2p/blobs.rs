@@ -6,101 +6,108 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::error::PeerError;
-use super::offer::{Offered, Progress};
-use super::partial_download::Part;
-use crate::sharing::{Glimpse, Person, glimpse_begins};
+use super::error::TransferError;
+use super::offer::{IncomingOffer, ProgressFn};
+use super::partial_download::PartialDownload;
+use crate::sharing::{PreviewMetadata, UserSession, metadata_offset};
 
 /// The maximum time without data from a node.
-const SILENCE: Duration = Duration::from_secs(15);
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The maximum number of times a download is started or resumed. Each attempt may use a different node.
-const ATTEMPTS: usize = 6;
+const MAX_ATTEMPTS: usize = 6;
 
 /// An error from downloading a blob.
-pub enum NoCopy {
+pub enum BlobFetchError {
     /// The blob does not exist or no node can serve it.
-    Why(String),
+    Unavailable(String),
     /// An error that fetching from the owner would not avoid.
-    Failed(PeerError),
+    Fatal(TransferError),
 }
 
-impl From<PeerError> for NoCopy {
-    fn from(error: PeerError) -> Self {
-        NoCopy::Failed(error)
+impl From<TransferError> for BlobFetchError {
+    fn from(error: TransferError) -> Self {
+        BlobFetchError::Fatal(error)
     }
 }
 
 /// Downloads the offer's blob and unseals it with the blob key. A partial download is retained for the next call.
-pub async fn from_cluster(
-    person: &Person,
-    offered: &Offered,
-    place: &Path,
-    progress: &Progress<'_>,
-) -> Result<PathBuf, NoCopy> {
-    let why = |why: &str| NoCopy::Why(why.to_owned());
-    let kept = offered.kept.as_ref().ok_or_else(|| why("there is none"))?;
-    let key = person.second_key(offered.image, kept);
-    let key = key.ok_or_else(|| why("it is for keys that are not on this machine"))?;
-    let mut failed = why("no node sends it");
-    for _ in 0..ATTEMPTS {
-        let mut part = Part::open(place, kept.file.hash, kept.file.bytes)?;
-        let fetched = rest(person, offered.number, &mut part, progress).await;
-        if let Err(NoCopy::Failed(error)) = fetched {
+pub async fn fetch_from_cluster(
+    session: &UserSession,
+    offer: &IncomingOffer,
+    path: &Path,
+    progress: &ProgressFn<'_>,
+) -> Result<PathBuf, BlobFetchError> {
+    let unavailable = |unavailable: &str| BlobFetchError::Unavailable(unavailable.to_owned());
+    let blob = offer.blob.as_ref().ok_or_else(|| unavailable("there is none"))?;
+    let key = session.unseal_blob_key(offer.image, blob);
+    let key = key.ok_or_else(|| unavailable("it is for keys that are not on this machine"))?;
+    let mut last_error = unavailable("no node sends it");
+    for _ in 0..MAX_ATTEMPTS {
+        let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
+        let result = download_remaining(session, offer.number, &mut partial, progress).await;
+        if let Err(BlobFetchError::Fatal(error)) = result {
             return Err(error.into());
         }
-        if part.missing() > 0 {
-            let has_nothing = part.have() == 0;
-            if has_nothing {
-                part.delete();
+        if partial.remaining() > 0 {
+            let is_empty = partial.received() == 0;
+            if is_empty {
+                partial.delete();
             }
-            match fetched {
+            match result {
                 // Every node has been tried, and none has the blob.
-                Err(error) if has_nothing => return Err(error),
-                Err(error) => failed = error,
+                Err(error) if is_empty => return Err(error),
+                Err(error) => last_error = error,
                 Ok(()) => {}
             }
             continue;
         }
-        let mut content = if part.is(kept.file.hash) { part.content()? } else { Vec::new() };
-        part.delete();
-        let picture_ends = usize::try_from(glimpse_begins(offered.bytes)).unwrap_or(usize::MAX).min(content.len());
-        let glimpse = Glimpse::open(&content.split_off(picture_ends), &key);
-        let Some(picture) = key.open(content) else {
-            failed = why("it is damaged");
+        let mut content = if partial.has_hash(blob.file.hash) { partial.read_contents()? } else { Vec::new() };
+        partial.delete();
+        let metadata_start = usize::try_from(metadata_offset(offer.bytes)).unwrap_or(usize::MAX).min(content.len());
+        let metadata = PreviewMetadata::open(&content.split_off(metadata_start), &key);
+        let Some(image) = key.open(content) else {
+            last_error = unavailable("it is damaged");
             continue;
         };
-        let mut whole = Part::open(place, offered.hash, offered.bytes)?;
-        whole.restart()?;
-        whole.add(&picture)?;
-        if whole.is(offered.hash) {
+        let mut output = PartialDownload::open(path, offer.hash, offer.bytes)?;
+        output.reset()?;
+        output.append(&image)?;
+        if output.has_hash(offer.hash) {
             // Failing to cache the preview does not fail the download.
-            let _ = glimpse.map(|glimpse| person.identity.keep_glimpse(offered.image, &glimpse));
-            return Ok(whole.finish(place)?);
+            let _ = metadata.map(|metadata| session.identity.save_preview_metadata(offer.image, &metadata));
+            return Ok(output.finish(path)?);
         }
-        whole.delete();
-        return Err(why("it is another file than was offered"));
+        output.delete();
+        return Err(unavailable("it is another file than was offered"));
     }
-    Err(failed)
+    Err(last_error)
 }
 
 /// Downloads the remaining bytes until the end of the blob or a connection failure.
-async fn rest(person: &Person, number: u64, part: &mut Part, progress: &Progress<'_>) -> Result<(), NoCopy> {
-    if part.missing() == 0 {
+async fn download_remaining(
+    session: &UserSession,
+    number: u64,
+    partial: &mut PartialDownload,
+    progress: &ProgressFn<'_>,
+) -> Result<(), BlobFetchError> {
+    if partial.remaining() == 0 {
         return Ok(());
     }
-    let answer = person.cluster.kept(person.signer(), number, part.have()).await;
-    let mut answer = answer.map_err(|error| NoCopy::Why(error.reason()))?;
-    if answer.content_length() != Some(part.missing()) {
-        return Err(NoCopy::Why("a node sends more or less than was offered".to_owned()));
+    let response = session.cluster.download_blob(session.signer(), number, partial.received()).await;
+    let mut response = response.map_err(|error| BlobFetchError::Unavailable(error.reason()))?;
+    if response.content_length() != Some(partial.remaining()) {
+        return Err(BlobFetchError::Unavailable("a node sends more or less than was offered".to_owned()));
     }
-    let broken = |why: &dyn std::fmt::Display| NoCopy::Why(format!("the connection broke off: {why}"));
+    let connection_error =
+        |cause: &dyn std::fmt::Display| BlobFetchError::Unavailable(format!("the connection broke off: {cause}"));
     loop {
-        let piece = timeout(SILENCE, answer.chunk()).await.map_err(|_| broken(&"a node fell silent"))?;
-        let Some(piece) = piece.map_err(|error| broken(&error))? else { return Ok(()) };
-        part.add(&piece)?;
-        if progress(part.have()) == ControlFlow::Break(()) {
-            return Err(NoCopy::Failed(PeerError::Stopped { have: part.have() }));
+        let chunk =
+            timeout(READ_TIMEOUT, response.chunk()).await.map_err(|_| connection_error(&"a node fell silent"))?;
+        let Some(chunk) = chunk.map_err(|error| connection_error(&error))? else { return Ok(()) };
+        partial.append(&chunk)?;
+        if progress(partial.received()) == ControlFlow::Break(()) {
+            return Err(BlobFetchError::Fatal(TransferError::Stopped { have: partial.received() }));
         }
     }
 }

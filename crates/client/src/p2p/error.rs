@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use image_cloud_base::units::format;
 use thiserror::Error;
 
-use crate::sharing::PeopleError;
+use crate::sharing::SharingError;
 use crate::sharing::output_file::SinkError;
 
 /// An error from serving or fetching an offered image.
 #[derive(Debug, Error)]
-pub enum PeerError {
+pub enum TransferError {
     #[error(transparent)]
-    People(#[from] PeopleError),
+    People(#[from] SharingError),
     #[error(transparent)]
     Sink(#[from] SinkError),
     #[error("{number} offers you no picture: `client inbox` shows what does")]
@@ -45,7 +45,7 @@ pub enum PeerError {
     Wrong { owner: String, what: String },
     #[error("cannot write {}: {source}; {missing} are missing: {}, and run this again to go on", .path.display(), remedy(.source))]
     Disk { path: PathBuf, source: io::Error, missing: String },
-    #[error("it was stopped after {}: run this again to go on", format::size(*.have))]
+    #[error("it was stopped after {}: run this again to go on", format::format_size(*.have))]
     Stopped { have: u64 },
     #[error("another program fetches this picture at the moment, and writes {}: wait for it, or end it", .path.display())]
     Twice { path: PathBuf },
@@ -56,8 +56,8 @@ pub enum PeerError {
 }
 
 /// Suggests a fix for a write error.
-fn remedy(refused: &io::Error) -> &'static str {
-    match refused.kind() {
+fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => "make room for them",
         _ => "name another directory with -o",
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::inbox::{LetterRequest, Presence};
+use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
 use image_cloud_base::protocol::user::PublicKey;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format;
@@ -16,37 +16,37 @@ use parking_lot::Mutex;
 use reqwest::header::CONNECTION;
 use reqwest::{Client, StatusCode, redirect};
 
-use super::blobs::{NoCopy, from_cluster};
-use super::error::PeerError;
-use super::offer::{Offered, Progress};
-use super::partial_download::Part;
-use super::{path_of, relay, tls};
-use crate::sharing::Person;
-use crate::sharing::output_file::numbered;
+use super::blobs::{BlobFetchError, fetch_from_cluster};
+use super::error::TransferError;
+use super::offer::{IncomingOffer, ProgressFn};
+use super::partial_download::PartialDownload;
+use super::{offer_path, relay, tls};
+use crate::sharing::UserSession;
+use crate::sharing::output_file::numbered_path;
 
-const CONNECTING: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum time without data from the owner.
-const SILENCE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum accepted throughput, as a window and the bytes required in each window.
-const SLOWEST: (Duration, u64) = (Duration::from_secs(10), 16 << 10);
+const MIN_THROUGHPUT: (Duration, u64) = (Duration::from_secs(10), 16 << 10);
 
 /// A route is retried if it delivered at least this many bytes before the connection failed.
-const RETRY_AFTER_BYTES: u64 = 64 << 10;
+const MIN_BYTES_FOR_RETRY: u64 = 64 << 10;
 
 /// HTTP clients keyed by the owner's public key, so that downloads from the same owner reuse connections.
 #[derive(Default)]
-pub struct Connections(Mutex<HashMap<PublicKey, Client>>);
+pub struct PeerClients(Mutex<HashMap<PublicKey, Client>>);
 
-impl Connections {
-    fn to(&self, owner: &PublicKey, person: &Person) -> Result<Client, PeerError> {
-        let mut known = self.0.lock();
-        if let Some(client) = known.get(owner) {
+impl PeerClients {
+    fn client_for(&self, owner: &PublicKey, session: &UserSession) -> Result<Client, TransferError> {
+        let mut cache = self.0.lock();
+        if let Some(client) = cache.get(owner) {
             return Ok(client.clone());
         }
-        let client = connect(person, owner)?;
-        known.insert(*owner, client.clone());
+        let client = build_client(session, owner)?;
+        cache.insert(*owner, client.clone());
         Ok(client)
     }
 }
@@ -54,239 +54,244 @@ impl Connections {
 /// Downloads an offered image into `directory` and returns its path. An interrupted download leaves a partial file,
 /// which the next call resumes. `progress` receives the byte count and can cancel the download.
 pub async fn fetch(
-    person: &Person,
-    connections: &Connections,
-    offered: &Offered,
+    session: &UserSession,
+    clients: &PeerClients,
+    offer: &IncomingOffer,
     directory: &Path,
-    progress: &Progress<'_>,
-) -> Result<PathBuf, PeerError> {
-    let place = directory.join(&offered.name);
+    progress: &ProgressFn<'_>,
+) -> Result<PathBuf, TransferError> {
+    let path = directory.join(&offer.name);
     // The file may have a numeric suffix if another image had the same name.
-    let names = (1..).map(|number| numbered(&place, number)).take_while(|name| name.exists());
-    let fetched = names.into_iter().find(|name| offered.is_at(name));
-    let place = if let Some(place) = fetched {
+    let candidates = (1..).map(|number| numbered_path(&path, number)).take_while(|name| name.exists());
+    let existing = candidates.into_iter().find(|name| offer.matches_file(name));
+    let path = if let Some(path) = existing {
         // An earlier call downloaded the image but failed to notify the cluster.
-        place
+        path
     } else {
-        match from_cluster(person, offered, &place, progress).await {
-            Ok(fetched) => fetched,
-            Err(NoCopy::Failed(error)) => return Err(error),
-            Err(NoCopy::Why(why)) => match from_owner(person, connections, offered, &place, progress).await {
-                Err(PeerError::Away { owner, until }) if offered.kept.is_some() => {
-                    return Err(PeerError::NoCopy { owner, why, until });
+        match fetch_from_cluster(session, offer, &path, progress).await {
+            Ok(saved_path) => saved_path,
+            Err(BlobFetchError::Fatal(error)) => return Err(error),
+            Err(BlobFetchError::Unavailable(reason)) => {
+                match fetch_from_owner(session, clients, offer, &path, progress).await {
+                    Err(TransferError::Away { owner, until }) if offer.blob.is_some() => {
+                        return Err(TransferError::NoCopy { owner, why: reason, until });
+                    }
+                    result => result?,
                 }
-                fetched => fetched?,
-            },
+            }
         }
     };
     // The download has succeeded even if the notification fails.
-    if let Err(error) = person.write(&LetterRequest::Fetched { number: offered.number }).await {
-        log::warn!("{} is fetched, and the cluster does not know it: {error}", offered.number);
+    if let Err(error) = session.send_inbox_request(&InboxRequest::Fetched { number: offer.number }).await {
+        log::warn!("{} is fetched, and the cluster does not know it: {error}", offer.number);
     }
-    Ok(place)
+    Ok(path)
 }
 
 /// Downloads the image from the owner's machine.
-async fn from_owner(
-    person: &Person,
-    connections: &Connections,
-    offered: &Offered,
-    place: &Path,
-    progress: &Progress<'_>,
-) -> Result<PathBuf, PeerError> {
-    let mut part = Part::open(place, offered.hash, offered.bytes)?;
-    let fetched = complete(person, connections, offered, &mut part, progress).await;
-    let is_right = || part.is(offered.hash).then_some(());
-    let checked = fetched.and_then(|()| is_right().ok_or_else(|| offered.wrong("sent another file than was offered")));
-    if let Err(error) = checked {
-        if part.have() == 0 || matches!(error, PeerError::Wrong { .. }) {
-            part.delete();
+async fn fetch_from_owner(
+    session: &UserSession,
+    clients: &PeerClients,
+    offer: &IncomingOffer,
+    path: &Path,
+    progress: &ProgressFn<'_>,
+) -> Result<PathBuf, TransferError> {
+    let mut partial = PartialDownload::open(path, offer.hash, offer.bytes)?;
+    let result = download_remaining(session, clients, offer, &mut partial, progress).await;
+    let verify_hash = || partial.has_hash(offer.hash).then_some(());
+    let verified =
+        result.and_then(|()| verify_hash().ok_or_else(|| offer.bad_response("sent another file than was offered")));
+    if let Err(error) = verified {
+        if partial.received() == 0 || matches!(error, TransferError::Wrong { .. }) {
+            partial.delete();
         }
         return Err(error);
     }
-    part.finish(place)
+    partial.finish(path)
 }
 
 /// The reason a download attempt failed.
-enum AttemptFailure {
+enum AttemptError {
     /// The connection could not be established or was lost.
-    Broken(String),
+    Connection(String),
     /// The peer did not present the owner's key.
-    SomebodyElse,
+    KeyMismatch,
     /// The owner's server misbehaved, as described by the text.
-    Wrong(&'static str),
+    BadResponse(&'static str),
     /// This machine does not have the file, but another of the owner's machines might.
-    Gone,
+    FileMissing,
     /// A non-retryable error.
-    Failed(PeerError),
+    Fatal(TransferError),
 }
 
-impl From<PeerError> for AttemptFailure {
-    fn from(error: PeerError) -> Self {
-        AttemptFailure::Failed(error)
+impl From<TransferError> for AttemptError {
+    fn from(error: TransferError) -> Self {
+        AttemptError::Fatal(error)
     }
 }
 
-impl From<reqwest::Error> for AttemptFailure {
+impl From<reqwest::Error> for AttemptError {
     fn from(error: reqwest::Error) -> Self {
         // reqwest wraps TLS errors in connection errors and exposes them only in the `Debug` output.
         let details = format!("{error:?}");
         match error.is_connect() {
             true if details.contains("InvalidCertificate") || details.contains("InvalidMessage") => {
-                AttemptFailure::SomebodyElse
+                AttemptError::KeyMismatch
             }
-            false if error.is_timeout() => AttemptFailure::Wrong("sends nothing"),
-            false if details.contains("Parse(") => AttemptFailure::Wrong("sends nonsense"),
-            _ => AttemptFailure::Broken(innermost(&error)),
+            false if error.is_timeout() => AttemptError::BadResponse("sends nothing"),
+            false if details.contains("Parse(") => AttemptError::BadResponse("sends nonsense"),
+            _ => AttemptError::Connection(root_cause(&error)),
         }
     }
 }
 
-fn innermost(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), innermost)
+fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 /// Downloads the rest of the file. Tries each route in turn, and retries a route that made enough progress before
 /// failing.
-async fn complete(
-    person: &Person,
-    connections: &Connections,
-    offered: &Offered,
-    part: &mut Part,
-    progress: &Progress<'_>,
-) -> Result<(), PeerError> {
-    if part.missing() == 0 {
+async fn download_remaining(
+    session: &UserSession,
+    clients: &PeerClients,
+    offer: &IncomingOffer,
+    partial: &mut PartialDownload,
+    progress: &ProgressFn<'_>,
+) -> Result<(), TransferError> {
+    if partial.remaining() == 0 {
         // An earlier process was killed after downloading the last byte.
         return Ok(());
     }
-    let owner = || offered.owner.name.clone();
-    let presence = offered.presence.as_ref();
-    let presence = presence.ok_or_else(|| PeerError::Away { owner: owner(), until: offered.until.clone() })?;
-    let http = connections.to(&offered.owner.keys.signing, person)?;
-    let (mut why, mut is_somebody_else, mut is_gone, mut wrong) = ("no way leads there".to_owned(), false, false, None);
-    for way in ways(person, presence).await {
-        while part.missing() > 0 {
-            let before = part.have();
-            match attempt(&http, &way, person, offered, part, progress).await {
+    let owner = || offer.owner.name.clone();
+    let presence = offer.presence.as_ref();
+    let presence = presence.ok_or_else(|| TransferError::Away { owner: owner(), until: offer.until.clone() })?;
+    let http = clients.client_for(&offer.owner.keys.signing, session)?;
+    let (mut reason, mut is_key_mismatch, mut is_file_missing, mut bad_response) =
+        ("no way leads there".to_owned(), false, false, None);
+    for route in find_routes(session, presence).await {
+        while partial.remaining() > 0 {
+            let received_before = partial.received();
+            match download_via(&http, &route, session, offer, partial, progress).await {
                 Ok(()) => {}
-                Err(missed)
-                    if !matches!(missed, AttemptFailure::Failed(_)) && part.have() >= before + RETRY_AFTER_BYTES => {}
-                Err(missed) => {
-                    match missed {
-                        AttemptFailure::Broken(cause) => why = format!("{way}: {cause}"),
-                        AttemptFailure::SomebodyElse => is_somebody_else = true,
-                        AttemptFailure::Wrong(what) => wrong = Some(what),
-                        AttemptFailure::Gone => is_gone = true,
-                        AttemptFailure::Failed(error) => return Err(error),
+                Err(failure)
+                    if !matches!(failure, AttemptError::Fatal(_))
+                        && partial.received() >= received_before + MIN_BYTES_FOR_RETRY => {}
+                Err(failure) => {
+                    match failure {
+                        AttemptError::Connection(cause) => reason = format!("{route}: {cause}"),
+                        AttemptError::KeyMismatch => is_key_mismatch = true,
+                        AttemptError::BadResponse(description) => bad_response = Some(description),
+                        AttemptError::FileMissing => is_file_missing = true,
+                        AttemptError::Fatal(error) => return Err(error),
                     }
                     break;
                 }
             }
         }
-        if part.missing() == 0 {
+        if partial.remaining() == 0 {
             return Ok(());
         }
     }
-    if let Some(what) = wrong {
-        return Err(offered.wrong(what));
+    if let Some(description) = bad_response {
+        return Err(offer.bad_response(description));
     }
-    if is_gone {
-        return Err(PeerError::Gone { owner: owner() });
+    if is_file_missing {
+        return Err(TransferError::Gone { owner: owner() });
     }
-    if is_somebody_else {
-        return Err(PeerError::SomebodyElse { owner: owner() });
+    if is_key_mismatch {
+        return Err(TransferError::SomebodyElse { owner: owner() });
     }
-    let kept = match part.have() {
+    let resume_note = match partial.received() {
         0 => String::new(),
-        have => format!(", and the {} that have come are kept", format::size(have)),
+        received => format!(", and the {} that have come are kept", format::format_size(received)),
     };
-    Err(PeerError::NotReached { owner: owner(), why, until: offered.until.clone(), kept })
+    Err(TransferError::NotReached { owner: owner(), why: reason, until: offer.until.clone(), kept: resume_note })
 }
 
 /// A route to the owner.
-enum Way {
+enum Route {
     /// A direct connection to one of the owner's addresses.
-    To(Address),
+    Direct(Address),
     /// A connection relayed by the node that the owner is listening at.
-    Through(NodeId),
+    Relay(NodeId),
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for Route {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Way::To(address) => write!(formatter, "{address}"),
-            Way::Through(node) => write!(formatter, "through node {node}"),
+            Route::Direct(address) => write!(formatter, "{address}"),
+            Route::Relay(node) => write!(formatter, "through node {node}"),
         }
     }
 }
 
 /// Returns the candidate routes to the owner. Loopback addresses refer to this machine, so they are used only if the
 /// cluster is local too.
-async fn ways(person: &Person, presence: &Presence) -> Vec<Way> {
-    let is_here = person.cluster.addresses_here().await.iter().all(|own| own.is_loopback());
-    let direct = presence.addresses.iter().filter(|address| is_here || !address.is_loopback()).cloned();
-    direct.map(Way::To).chain(presence.node.map(Way::Through)).collect()
+async fn find_routes(session: &UserSession, presence: &Presence) -> Vec<Route> {
+    let is_local_cluster = session.cluster.local_addresses().await.iter().all(|ip| ip.is_loopback());
+    let direct = presence.addresses.iter().filter(|address| is_local_cluster || !address.is_loopback()).cloned();
+    direct.map(Route::Direct).chain(presence.node.map(Route::Relay)).collect()
 }
 
-fn connect(person: &Person, owner: &PublicKey) -> Result<Client, PeerError> {
-    let unusable = |error: &dyn std::fmt::Display| PeerError::Tls(error.to_string());
-    let tls = tls::calling(person.signer().secret(), owner).map_err(|error| unusable(&error))?;
+fn build_client(session: &UserSession, owner: &PublicKey) -> Result<Client, TransferError> {
+    let tls_error = |error: &dyn std::fmt::Display| TransferError::Tls(error.to_string());
+    let tls = tls::client_config(session.signer().secret(), owner).map_err(|error| tls_error(&error))?;
     Client::builder()
         .tls_backend_preconfigured(tls)
         .http1_only()
         .no_proxy()
         .redirect(redirect::Policy::none())
         .tcp_nodelay(true)
-        .connect_timeout(CONNECTING)
-        .read_timeout(SILENCE)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
         .build()
-        .map_err(|error| unusable(&error))
+        .map_err(|error| tls_error(&error))
 }
 
 /// Downloads the rest of the file over one route.
-async fn attempt(
+async fn download_via(
     http: &Client,
-    way: &Way,
-    person: &Person,
-    offered: &Offered,
-    part: &mut Part,
-    progress: &Progress<'_>,
-) -> Result<(), AttemptFailure> {
-    let owner = || offered.owner.name.clone();
-    let url = |address: &Address| format!("https://{address}{}", path_of(offered.number, part.have()));
-    let request = match way {
-        Way::To(address) => http.get(url(address)),
+    route: &Route,
+    session: &UserSession,
+    offer: &IncomingOffer,
+    partial: &mut PartialDownload,
+    progress: &ProgressFn<'_>,
+) -> Result<(), AttemptError> {
+    let owner = || offer.owner.name.clone();
+    let url = |address: &Address| format!("https://{address}{}", offer_path(offer.number, partial.received()));
+    let request = match route {
+        Route::Direct(address) => http.get(url(address)),
         // Each image uses its own relay, which the node holds until it is closed, so disable keep-alive.
-        Way::Through(node) => {
-            let line = relay::call(person, *node, offered.number).await.map_err(AttemptFailure::Broken)?;
-            http.get(url(&line.into())).header(CONNECTION, "close")
+        Route::Relay(node) => {
+            let relay_address = relay::dial(session, *node, offer.number).await.map_err(AttemptError::Connection)?;
+            http.get(url(&relay_address.into())).header(CONNECTION, "close")
         }
     };
-    let mut answer = request.send().await?;
-    match answer.status() {
+    let mut response = request.send().await?;
+    match response.status() {
         StatusCode::OK => {}
-        StatusCode::FORBIDDEN => return Err(PeerError::Denied { owner: owner() }.into()),
-        StatusCode::GONE => return Err(AttemptFailure::Gone),
+        StatusCode::FORBIDDEN => return Err(TransferError::Denied { owner: owner() }.into()),
+        StatusCode::GONE => return Err(AttemptError::FileMissing),
         StatusCode::SERVICE_UNAVAILABLE => {
-            return Err(AttemptFailure::Broken("the program there reaches no node".to_owned()));
+            return Err(AttemptError::Connection("the program there reaches no node".to_owned()));
         }
-        status => return Err(offered.wrong(format!("answers with status {status}")).into()),
+        status => return Err(offer.bad_response(format!("answers with status {status}")).into()),
     }
-    if answer.content_length() != Some(part.missing()) {
-        return Err(offered.wrong("sends more or less than was offered").into());
+    if response.content_length() != Some(partial.remaining()) {
+        return Err(offer.bad_response("sends more or less than was offered").into());
     }
-    let (mut since, mut then) = (now(), part.have());
-    while let Some(piece) = answer.chunk().await? {
-        part.add(&piece)?;
-        if progress(part.have()).is_break() {
-            return Err(PeerError::Stopped { have: part.have() }.into());
+    let (mut window_start, mut window_start_bytes) = (now(), partial.received());
+    while let Some(chunk) = response.chunk().await? {
+        partial.append(&chunk)?;
+        if progress(partial.received()).is_break() {
+            return Err(TransferError::Stopped { have: partial.received() }.into());
         }
-        let (time, least) = SLOWEST;
-        if now().since(since) >= time {
-            if part.have() - then < least {
-                return Err(offered.wrong("sends too slowly").into());
+        let (window, min_bytes) = MIN_THROUGHPUT;
+        if now().since(window_start) >= window {
+            if partial.received() - window_start_bytes < min_bytes {
+                return Err(offer.bad_response("sends too slowly").into());
             }
-            (since, then) = (now(), part.have());
+            (window_start, window_start_bytes) = (now(), partial.received());
         }
     }
     Ok(())

@@ -30,12 +30,12 @@ mod relay;
 mod server;
 pub mod tls;
 
-pub use error::PeerError;
-pub use fetch::{Connections, fetch};
-pub use offer::{Offered, Progress};
-pub use server::HandOut;
+pub use error::TransferError;
+pub use fetch::{PeerClients, fetch};
+pub use offer::{IncomingOffer, ProgressFn};
+pub use server::P2pServer;
 
-/// Returns the URL path of an offer on the owner's server, starting at byte `from`.
-fn path_of(letter: u64, from: u64) -> String {
-    format!("/offers/{letter}?from={from}")
+/// Returns the URL path of an offer on the owner's server, starting at byte `offset`.
+fn offer_path(number: u64, offset: u64) -> String {
+    format!("/offers/{number}?from={offset}")
 }

@@ -5,22 +5,22 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::{FileHash, KeptOffer};
-use image_cloud_base::protocol::inbox::{Letter, LetterState, Matter, Presence};
+use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
+use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, Presence};
 use image_cloud_base::protocol::user::User;
-use image_cloud_base::time::local_date;
+use image_cloud_base::time::format_local;
 use image_cloud_image::file_name::safe_stem;
 
-use super::error::PeerError;
-use crate::sharing::ReadLetter;
-use crate::sharing::output_file::locked_name;
+use super::error::TransferError;
+use crate::sharing::DecryptedInboxItem;
+use crate::sharing::output_file::default_sealed_name;
 
 /// A callback that receives the number of bytes downloaded so far. Returning `Break` cancels the download.
-pub type Progress<'a> = dyn Fn(u64) -> ControlFlow<()> + Sync + 'a;
+pub type ProgressFn<'a> = dyn Fn(u64) -> ControlFlow<()> + Sync + 'a;
 
 /// The details needed to download an offered image.
 #[derive(Clone, Debug)]
-pub struct Offered {
+pub struct IncomingOffer {
     /// The offer's inbox item number.
     pub number: u64,
     pub owner: User,
@@ -33,44 +33,56 @@ pub struct Offered {
     pub(super) presence: Option<Presence>,
     pub(super) image: ImageId,
     /// The blob, if the cluster stores the image.
-    pub(super) kept: Option<KeptOffer>,
+    pub(super) blob: Option<OfferBlob>,
 }
 
-impl Offered {
-    /// Extracts the offer to `reader` from an inbox item.
+impl IncomingOffer {
+    /// Extracts the offer to `recipient` from an inbox item.
     ///
     /// # Errors
-    /// Fails if the item is not an offer to `reader`, or if the offer is closed.
-    pub fn of(read: &ReadLetter, reader: UserId) -> Result<Offered, PeerError> {
-        let Letter { number, from, to, image, matter, state, until, presence, kept, .. } = read.letter.clone();
-        let Matter::Offer { bytes, hash } = matter else { return Err(PeerError::NoOffer { number }) };
-        if to.is_none_or(|to| to.id != reader) {
-            return Err(PeerError::NoOffer { number });
+    /// Fails if the item is not an offer to `recipient`, or if the offer is closed.
+    pub fn from_inbox_item(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, TransferError> {
+        let InboxItem { number, from, to, image, matter: kind, state, until, presence, kept: blob, .. } =
+            item.letter.clone();
+        let InboxItemKind::Offer { bytes, hash } = kind else { return Err(TransferError::NoOffer { number }) };
+        if to.is_none_or(|to| to.id != recipient) {
+            return Err(TransferError::NoOffer { number });
         }
-        let over = |why: &str| Err(PeerError::Over { number, why: why.to_owned() });
+        let closed = |reason: &str| Err(TransferError::Over { number, why: reason.to_owned() });
         match state {
-            LetterState::Open | LetterState::Fetched => {}
-            LetterState::Refused => return over("you have declined it"),
-            _ => return over(&format!("{} has withdrawn it", from.name)),
+            InboxItemState::Open | InboxItemState::Fetched => {}
+            InboxItemState::Refused => return closed("you have declined it"),
+            _ => return closed(&format!("{} has withdrawn it", from.name)),
         }
-        let original = read.picture.clone().unwrap_or_else(|| image.to_string()[..12].to_owned());
+        let original = item.picture.clone().unwrap_or_else(|| image.to_string()[..12].to_owned());
         let stem = Path::new(&original).file_stem().unwrap_or_default().to_string_lossy();
-        let name = locked_name(Path::new(&format!("{}.png", safe_stem(&stem))));
-        Ok(Offered { number, owner: from, bytes, name, hash, until: local_date(until.0), presence, image, kept })
+        let name = default_sealed_name(Path::new(&format!("{}.png", safe_stem(&stem))));
+        Ok(IncomingOffer {
+            number,
+            owner: from,
+            bytes,
+            name,
+            hash,
+            until: format_local(until.0),
+            presence,
+            image,
+            blob,
+        })
     }
 
-    /// Whether the file at `place` has the offered size and hash.
-    pub(super) fn is_at(&self, place: &Path) -> bool {
-        let is_as_long = place.metadata().is_ok_and(|there| there.is_file() && there.len() == self.bytes);
+    /// Whether the file at `path` has the offered size and hash.
+    pub(super) fn matches_file(&self, path: &Path) -> bool {
+        let has_expected_size =
+            path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == self.bytes);
         let hash = || -> std::io::Result<blake3::Hash> {
             let mut hasher = blake3::Hasher::new();
-            hasher.update_reader(File::open(place)?)?;
+            hasher.update_reader(File::open(path)?)?;
             Ok(hasher.finalize())
         };
-        is_as_long && hash().is_ok_and(|hash| hash == self.hash.0)
+        has_expected_size && hash().is_ok_and(|hash| hash == self.hash.0)
     }
 
-    pub(super) fn wrong(&self, what: impl Into<String>) -> PeerError {
-        PeerError::Wrong { owner: self.owner.name.clone(), what: what.into() }
+    pub(super) fn bad_response(&self, description: impl Into<String>) -> TransferError {
+        TransferError::Wrong { owner: self.owner.name.clone(), what: description.into() }
     }
 }

@@ -8,94 +8,94 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::protocol::inbox::FileHash;
 use image_cloud_base::units::format;
 
-use super::error::PeerError;
-use crate::sharing::output_file::name_finished;
+use super::error::TransferError;
+use crate::sharing::output_file::persist_numbered;
 
 /// The write buffer size, which bounds the data lost on `kill -9`.
-const BUFFER: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// The number of hash digits in a partial file's name.
-const DIGITS: usize = 8;
+const HASH_PREFIX_LEN: usize = 8;
 
-pub struct Part {
+pub struct PartialDownload {
     path: PathBuf,
     file: BufWriter<File>,
     hasher: blake3::Hasher,
-    have: u64,
+    received: u64,
     /// The size of the complete file.
-    bytes: u64,
+    total_bytes: u64,
 }
 
-impl Part {
-    /// Opens or creates the partial file for `place` and takes an exclusive file lock on it.
-    pub fn open(place: &Path, hash: FileHash, bytes: u64) -> Result<Part, PeerError> {
-        let mut name = place.file_name().unwrap_or_default().to_owned();
-        name.push(format!(".{}.part", &hash.to_string()[..DIGITS]));
-        let path = place.with_file_name(name);
-        let unusable = |source| disk_error(&path, bytes, source);
-        let mut file = OpenOptions::new().create(true).read(true).append(true).open(&path).map_err(unusable)?;
+impl PartialDownload {
+    /// Opens or creates the partial file for `destination` and takes an exclusive file lock on it.
+    pub fn open(destination: &Path, hash: FileHash, total_bytes: u64) -> Result<PartialDownload, TransferError> {
+        let mut name = destination.file_name().unwrap_or_default().to_owned();
+        name.push(format!(".{}.part", &hash.to_string()[..HASH_PREFIX_LEN]));
+        let path = destination.with_file_name(name);
+        let io_error = |source| disk_error(&path, total_bytes, source);
+        let mut file = OpenOptions::new().create(true).read(true).append(true).open(&path).map_err(io_error)?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(PeerError::Twice { path }),
-            Err(TryLockError::Error(error)) => return Err(unusable(error)),
+            Err(TryLockError::WouldBlock) => return Err(TransferError::Twice { path }),
+            Err(TryLockError::Error(error)) => return Err(io_error(error)),
         }
         let mut hasher = blake3::Hasher::new();
-        let mut have = 0;
-        let mut piece = vec![0; BUFFER];
+        let mut received = 0;
+        let mut chunk = vec![0; BUFFER_BYTES];
         loop {
-            match file.read(&mut piece).map_err(unusable)? {
+            match file.read(&mut chunk).map_err(io_error)? {
                 0 => break,
-                read => {
-                    hasher.update(&piece[..read]);
-                    have += read as u64;
+                len => {
+                    hasher.update(&chunk[..len]);
+                    received += len as u64;
                 }
             }
         }
-        if have > bytes {
+        if received > total_bytes {
             // The partial file is larger than expected, so it is invalid. Start over.
-            file.set_len(0).map_err(unusable)?;
-            (hasher, have) = (blake3::Hasher::new(), 0);
+            file.set_len(0).map_err(io_error)?;
+            (hasher, received) = (blake3::Hasher::new(), 0);
         }
-        Ok(Part { file: BufWriter::with_capacity(BUFFER, file), path, hasher, have, bytes })
+        Ok(PartialDownload { file: BufWriter::with_capacity(BUFFER_BYTES, file), path, hasher, received, total_bytes })
     }
 
     /// The number of bytes received.
-    pub fn have(&self) -> u64 {
-        self.have
+    pub fn received(&self) -> u64 {
+        self.received
     }
 
     /// The number of bytes left to download.
-    pub fn missing(&self) -> u64 {
-        self.bytes - self.have
+    pub fn remaining(&self) -> u64 {
+        self.total_bytes - self.received
     }
 
-    pub fn add(&mut self, piece: &[u8]) -> Result<(), PeerError> {
-        self.hasher.update(piece);
-        self.have += piece.len() as u64;
-        self.file.write_all(piece).map_err(|source| disk_error(&self.path, self.bytes, source))
+    pub fn append(&mut self, chunk: &[u8]) -> Result<(), TransferError> {
+        self.hasher.update(chunk);
+        self.received += chunk.len() as u64;
+        self.file.write_all(chunk).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
     /// Discards the received data.
-    pub fn restart(&mut self) -> Result<(), PeerError> {
-        (self.hasher, self.have) = (blake3::Hasher::new(), 0);
-        self.file.get_ref().set_len(0).map_err(|source| disk_error(&self.path, self.bytes, source))
+    pub fn reset(&mut self) -> Result<(), TransferError> {
+        (self.hasher, self.received) = (blake3::Hasher::new(), 0);
+        self.file.get_ref().set_len(0).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
     /// Whether the received data matches `hash`.
-    pub fn is(&self, hash: FileHash) -> bool {
+    pub fn has_hash(&self, hash: FileHash) -> bool {
         self.hasher.finalize() == hash.0
     }
 
     /// Reads the received data into memory.
-    pub fn content(&mut self) -> Result<Vec<u8>, PeerError> {
-        let read = self.file.flush().and_then(|()| std::fs::read(&self.path));
-        read.map_err(|source| disk_error(&self.path, self.bytes, source))
+    pub fn read_contents(&mut self) -> Result<Vec<u8>, TransferError> {
+        let result = self.file.flush().and_then(|()| std::fs::read(&self.path));
+        result.map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
-    /// Moves the completed file to `place`, adding a numeric suffix if that name is taken.
-    pub fn finish(mut self, place: &Path) -> Result<PathBuf, PeerError> {
-        self.file.flush().map_err(|source| disk_error(&self.path, self.bytes, source))?;
-        Ok(name_finished(&self.path, place)?)
+    /// Moves the completed file to `destination`, adding a numeric suffix if that name is taken.
+    pub fn finish(mut self, destination: &Path) -> Result<PathBuf, TransferError> {
+        self.file.flush().map_err(|source| disk_error(&self.path, self.total_bytes, source))?;
+        Ok(persist_numbered(&self.path, destination)?)
     }
 
     pub fn delete(self) {
@@ -104,8 +104,8 @@ impl Part {
     }
 }
 
-/// Builds a disk error that reports how many of the file's `bytes` remain to be written.
-fn disk_error(path: &Path, bytes: u64, source: io::Error) -> PeerError {
-    let missing = bytes.saturating_sub(path.metadata().map_or(0, |there| there.len()));
-    PeerError::Disk { path: path.to_owned(), source, missing: format::size(missing) }
+/// Builds a disk error that reports how many of the file's `total_bytes` remain to be written.
+fn disk_error(path: &Path, total_bytes: u64, source: io::Error) -> TransferError {
+    let remaining = total_bytes.saturating_sub(path.metadata().map_or(0, |metadata| metadata.len()));
+    TransferError::Disk { path: path.to_owned(), source, missing: format::format_size(remaining) }
 }

@@ -6,70 +6,75 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::WAITING_MS;
+use image_cloud_base::protocol::inbox::RELAY_WAIT_TIMEOUT_MS;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use crate::sharing::Person;
+use crate::sharing::UserSession;
 
 /// The size of the forwarding buffers.
-const PIECE: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// How long to wait for the local HTTP client to connect.
-const ACCEPT_LIMIT: Duration = Duration::from_secs(5);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay before reconnecting after the node closes a relay.
-const PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Accepts relayed connections through `node` and forwards them to the local server at `own`. Returns when the node
+/// Accepts relayed connections through `node` and forwards them to the local server at `server_address`. Returns when the node
 /// becomes unreachable.
-pub async fn wait_at(node: Option<NodeId>, person: &Person, own: SocketAddr) {
+pub async fn accept_relayed(node: Option<NodeId>, session: &UserSession, server_address: SocketAddr) {
     let Some(node) = node else { return };
-    while let Ok(mut line) = person.cluster.joint(person.signer(), node, None).await {
-        let mut first = vec![0; PIECE];
-        match timeout(Duration::from_millis(WAITING_MS), line.read(&mut first)).await {
+    while let Ok(mut relay) = session.cluster.open_relay(session.signer(), node, None).await {
+        let mut initial_bytes = vec![0; BUFFER_BYTES];
+        match timeout(Duration::from_millis(RELAY_WAIT_TIMEOUT_MS), relay.read(&mut initial_bytes)).await {
             // No peer connected. Reconnect, because an idle connection can be dropped without either side noticing.
             Err(_) => {}
-            Ok(Ok(read)) if read > 0 => {
-                first.truncate(read);
-                tokio::spawn(async move { connect_to_server(&first, line, own).await });
+            Ok(Ok(len)) if len > 0 => {
+                initial_bytes.truncate(len);
+                tokio::spawn(async move { connect_to_server(&initial_bytes, relay, server_address).await });
             }
-            Ok(_) => sleep(PAUSE).await,
+            Ok(_) => sleep(RECONNECT_DELAY).await,
         }
     }
 }
 
-/// Bridges a relayed connection to the local server, starting with the bytes already read into `first`.
-async fn connect_to_server(first: &[u8], line: impl AsyncRead + AsyncWrite + Unpin, own: SocketAddr) -> io::Result<()> {
+/// Bridges a relayed connection to the local server, starting with the bytes already read into `initial_bytes`.
+async fn connect_to_server(
+    initial_bytes: &[u8],
+    relay: impl AsyncRead + AsyncWrite + Unpin,
+    server_address: SocketAddr,
+) -> io::Result<()> {
     // A wildcard listener also accepts loopback connections.
-    let here = match own.ip() {
-        IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(any) if any.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        here => here,
+    let ip = match server_address.ip() {
+        IpAddr::V4(address) if address.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(address) if address.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
     };
-    let mut server = TcpStream::connect((here, own.port())).await?;
-    server.write_all(first).await?;
-    join(line, server).await
+    let mut server = TcpStream::connect((ip, server_address.port())).await?;
+    server.write_all(initial_bytes).await?;
+    forward(relay, server).await
 }
 
 /// Opens a relay to the owner of an offer. Returns a local address that forwards a single connection to the owner.
-pub async fn call(person: &Person, node: NodeId, letter: u64) -> Result<SocketAddr, String> {
-    let line = person.cluster.joint(person.signer(), node, Some(letter)).await.map_err(|error| error.reason())?;
+pub async fn dial(session: &UserSession, node: NodeId, offer_number: u64) -> Result<SocketAddr, String> {
+    let relay =
+        session.cluster.open_relay(session.signer(), node, Some(offer_number)).await.map_err(|error| error.reason())?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(|error| error.to_string())?;
     let address = listener.local_addr().map_err(|error| error.to_string())?;
     tokio::spawn(async move {
-        let caller = timeout(ACCEPT_LIMIT, listener.accept()).await;
+        let accepted = timeout(ACCEPT_TIMEOUT, listener.accept()).await;
         drop(listener);
-        match caller {
-            Ok(Ok((caller, _))) => join(line, caller).await,
+        match accepted {
+            Ok(Ok((socket, _))) => forward(relay, socket).await,
             _ => Ok(()),
         }
     });
     Ok(address)
 }
 
-async fn join(mut line: impl AsyncRead + AsyncWrite + Unpin, mut socket: TcpStream) -> io::Result<()> {
+async fn forward(mut relay: impl AsyncRead + AsyncWrite + Unpin, mut socket: TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    copy_bidirectional_with_sizes(&mut line, &mut socket, PIECE, PIECE).await.map(|_| ())
+    copy_bidirectional_with_sizes(&mut relay, &mut socket, BUFFER_BYTES, BUFFER_BYTES).await.map(|_| ())
 }

@@ -16,28 +16,29 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
 };
 
-/// Builds a client configuration that accepts only a server with the key `wanted`. The client's key is not revealed to
+/// Builds a client configuration that accepts only a server with the key `expected_key`. The client's key is not revealed to
 /// any other server.
-pub fn calling(own: &UserSecret, wanted: &PublicKey) -> Result<ClientConfig, Error> {
+pub fn client_config(secret: &UserSecret, expected_key: &PublicKey) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let keys = Keys { wanted: Some(*wanted), algorithms: provider.signature_verification_algorithms };
+    let verifier =
+        RawKeyVerifier { expected_key: Some(*expected_key), algorithms: provider.signature_verification_algorithms };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(keys))
-        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(own.in_tls())));
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(secret.to_certified_key())));
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
 /// Builds a server configuration that accepts any client key. Authorization happens per request.
-pub fn answering(own: &UserSecret) -> Result<ServerConfig, Error> {
+pub fn server_config(secret: &UserSecret) -> Result<ServerConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let keys = Keys { wanted: None, algorithms: provider.signature_verification_algorithms };
+    let verifier = RawKeyVerifier { expected_key: None, algorithms: provider.signature_verification_algorithms };
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(Arc::new(keys))
-        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(own.in_tls())));
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(secret.to_certified_key())));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -45,47 +46,47 @@ pub fn answering(own: &UserSecret) -> Result<ServerConfig, Error> {
 
 /// Verifies the peer's raw public key.
 #[derive(Debug)]
-struct Keys {
+struct RawKeyVerifier {
     /// The pinned key, or `None` to accept any key.
-    wanted: Option<PublicKey>,
+    expected_key: Option<PublicKey>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Keys {
-    fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
-        match &self.wanted {
-            Some(wanted) if wanted.in_tls().as_ref() != shown.as_ref() => {
+impl RawKeyVerifier {
+    fn check_key(&self, presented: &CertificateDer<'_>) -> Result<(), Error> {
+        match &self.expected_key {
+            Some(expected_key) if expected_key.to_spki().as_ref() != presented.as_ref() => {
                 Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
             }
             _ => Ok(()),
         }
     }
 
-    fn has_signed(
+    fn verify_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        presented: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let key = SubjectPublicKeyInfoDer::from(shown.as_ref());
-        verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+        let key = SubjectPublicKeyInfoDer::from(presented.as_ref());
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
 }
 
-fn only_tls_1_3() -> Result<HandshakeSignatureValid, Error> {
+fn reject_tls12() -> Result<HandshakeSignatureValid, Error> {
     Err(Error::General("only TLS 1.3 is spoken here".to_owned()))
 }
 
-impl ServerCertVerifier for Keys {
+impl ServerCertVerifier for RawKeyVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check(shown).map(|()| ServerCertVerified::assertion())
+        self.check_key(presented).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -94,16 +95,16 @@ impl ServerCertVerifier for Keys {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        only_tls_1_3()
+        reject_tls12()
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        presented: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.has_signed(message, shown, signed)
+        self.verify_signature(message, presented, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -115,18 +116,18 @@ impl ServerCertVerifier for Keys {
     }
 }
 
-impl ClientCertVerifier for Keys {
+impl ClientCertVerifier for RawKeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(shown).map(|()| ClientCertVerified::assertion())
+        self.check_key(presented).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -135,16 +136,16 @@ impl ClientCertVerifier for Keys {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        only_tls_1_3()
+        reject_tls12()
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        presented: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.has_signed(message, shown, signed)
+        self.verify_signature(message, presented, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

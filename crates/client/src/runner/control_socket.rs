@@ -16,18 +16,18 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::channel;
 
-use super::{Runner, Say};
+use super::{ProgressSender, Runner};
 
-const SOCKET: &str = "runner.sock";
-const LOCK: &str = "runner.lock";
+const SOCKET_FILE: &str = "runner.sock";
+const LOCK_FILE: &str = "runner.lock";
 
 /// The maximum length of a request or response line.
-const LONGEST: usize = 64 << 10;
+const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// A request to a runner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub enum ControlRequest {
     /// Starts the given nodes, skipping those already running.
     Start(Vec<NodeId>),
     /// Stops the given nodes, or all nodes.
@@ -42,43 +42,43 @@ pub enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Answer {
+enum ControlResponse {
     Line(String),
     /// The final message, with the success flag.
     Done(bool),
 }
 
 /// The control socket, and a file lock that makes this process the directory's only runner until dropped.
-pub struct Control {
+pub struct ControlServer {
     directory: PathBuf,
     listener: UnixListener,
     _lock: File,
 }
 
-impl Control {
+impl ControlServer {
     /// Locks the directory and binds the socket. Returns `None` if another runner holds the lock.
-    pub fn open(directory: &Path) -> io::Result<Option<Control>> {
+    pub fn open(directory: &Path) -> io::Result<Option<ControlServer>> {
         create_directory(directory)?;
-        let lock = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK))?;
+        let lock = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK_FILE))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
             Err(fs::TryLockError::Error(error)) => return Err(error),
         }
         // Remove a stale socket left by a killed runner.
-        match fs::remove_file(directory.join(SOCKET)) {
+        match fs::remove_file(directory.join(SOCKET_FILE)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let (_open, path) = short_path(directory)?;
-        Ok(Some(Control { directory: directory.to_owned(), listener: UnixListener::bind(path)?, _lock: lock }))
+        let (_dir_handle, path) = short_socket_path(directory)?;
+        Ok(Some(ControlServer { directory: directory.to_owned(), listener: UnixListener::bind(path)?, _lock: lock }))
     }
 
     /// Serves requests forever.
     pub async fn serve(&self, runner: Arc<Runner>) {
         loop {
             match self.listener.accept().await {
-                Ok((stream, _)) => drop(tokio::spawn(answer(stream, runner.clone()))),
+                Ok((stream, _)) => drop(tokio::spawn(handle_connection(stream, runner.clone()))),
                 Err(error) => {
                     log::warn!("the runner cannot be asked: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -88,72 +88,72 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlServer {
     fn drop(&mut self) {
-        let _ = fs::remove_file(self.directory.join(SOCKET));
+        let _ = fs::remove_file(self.directory.join(SOCKET_FILE));
     }
 }
 
 /// Returns a socket path through the directory's file descriptor, because the real path may exceed the socket address
 /// limit. The path is valid only while the returned file is open.
-fn short_path(directory: &Path) -> io::Result<(File, PathBuf)> {
-    let open = File::open(directory)?;
-    let path = format!("/proc/self/fd/{}/{SOCKET}", open.as_raw_fd());
-    Ok((open, path.into()))
+fn short_socket_path(directory: &Path) -> io::Result<(File, PathBuf)> {
+    let dir_handle = File::open(directory)?;
+    let path = format!("/proc/self/fd/{}/{SOCKET_FILE}", dir_handle.as_raw_fd());
+    Ok((dir_handle, path.into()))
 }
 
-async fn answer(stream: UnixStream, runner: Arc<Runner>) -> io::Result<()> {
+async fn handle_connection(stream: UnixStream, runner: Arc<Runner>) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
-    let (say, mut lines) = channel::<String>(64);
-    let working = async move {
-        let is_done = match serde_json::from_str(&line) {
-            Ok(request) => perform(&runner, &request, &say).await,
+    let (progress, mut lines) = channel::<String>(64);
+    let execute = async move {
+        let success = match serde_json::from_str(&line) {
+            Ok(request) => dispatch(&runner, &request, &progress).await,
             Err(error) => {
-                let _ = say
+                let _ = progress
                     .send(format!("this runner does not know what is asked ({error}): is it of another release?"))
                     .await;
                 false
             }
         };
-        drop(say);
-        is_done
+        drop(progress);
+        success
     };
     // Ignore write errors, so that the request runs to completion even if the client disconnects.
-    let telling = async {
+    let forward = async {
         while let Some(line) = lines.recv().await {
-            let _ = write(&mut writer, &Answer::Line(line)).await;
+            let _ = write_response(&mut writer, &ControlResponse::Line(line)).await;
         }
         writer
     };
-    let (is_done, mut writer) = tokio::join!(working, telling);
-    write(&mut writer, &Answer::Done(is_done)).await
+    let (success, mut writer) = tokio::join!(execute, forward);
+    write_response(&mut writer, &ControlResponse::Done(success)).await
 }
 
-async fn perform(runner: &Runner, request: &Request, say: &Say) -> bool {
+async fn dispatch(runner: &Runner, request: &ControlRequest, progress: &ProgressSender) -> bool {
     match request {
-        Request::Start(nodes) => runner.start(nodes, say).await,
-        Request::Stop(nodes) => runner.stop(nodes.as_deref(), say).await,
-        Request::Restart(nodes) => runner.restart(nodes.as_deref(), say).await,
-        Request::Kill(node) => runner.kill(*node, say).await,
-        Request::Status => {
+        ControlRequest::Start(nodes) => runner.start(nodes, progress).await,
+        ControlRequest::Stop(nodes) => runner.stop(nodes.as_deref(), progress).await,
+        ControlRequest::Restart(nodes) => runner.restart(nodes.as_deref(), progress).await,
+        ControlRequest::Kill(node) => runner.kill(*node, progress).await,
+        ControlRequest::Status => {
             for (node, state) in runner.status() {
-                let _ = say.send(format!("node {node}  {state}")).await;
+                let _ = progress.send(format!("node {node}  {state}")).await;
             }
             true
         }
     }
 }
 
-async fn write(writer: &mut (impl AsyncWriteExt + Unpin), answer: &Answer) -> io::Result<()> {
-    let mut line = serde_json::to_vec(answer)?;
+async fn write_response(writer: &mut (impl AsyncWriteExt + Unpin), response: &ControlResponse) -> io::Result<()> {
+    let mut line = serde_json::to_vec(response)?;
     line.push(b'\n');
     writer.write_all(&line).await
 }
 
 async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Option<String>> {
     let mut line = String::new();
-    let mut bounded = tokio::io::AsyncReadExt::take(reader, LONGEST as u64);
+    let mut bounded = tokio::io::AsyncReadExt::take(reader, MAX_LINE_BYTES as u64);
     Ok((bounded.read_line(&mut line).await? > 0).then_some(line))
 }
 
@@ -161,12 +161,16 @@ async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Op
 ///
 /// # Errors
 /// Fails if the runner exits before completing its response.
-pub async fn ask(directory: &Path, request: &Request, mut say: impl FnMut(&str)) -> io::Result<Option<bool>> {
-    let connected = match short_path(directory) {
-        Ok((_open, path)) => UnixStream::connect(path).await,
+pub async fn send_request(
+    directory: &Path,
+    request: &ControlRequest,
+    mut on_line: impl FnMut(&str),
+) -> io::Result<Option<bool>> {
+    let result = match short_socket_path(directory) {
+        Ok((_dir_handle, path)) => UnixStream::connect(path).await,
         Err(error) => Err(error),
     };
-    let stream = match connected {
+    let stream = match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
         stream => stream?,
     };
@@ -177,17 +181,17 @@ pub async fn ask(directory: &Path, request: &Request, mut say: impl FnMut(&str))
     let mut reader = BufReader::new(reader);
     while let Some(line) = next_line(&mut reader).await? {
         match serde_json::from_str(&line)? {
-            Answer::Line(line) => say(&line),
-            Answer::Done(is_done) => return Ok(Some(is_done)),
+            ControlResponse::Line(line) => on_line(&line),
+            ControlResponse::Done(success) => return Ok(Some(success)),
         }
     }
     Err(ErrorKind::UnexpectedEof.into())
 }
 
 /// Waits up to two seconds for the runner of `directory` to exit, which it does once its last node has stopped.
-pub async fn ended(directory: &Path) {
-    let end = now() + Duration::from_secs(2);
-    while now() < end && matches!(ask(directory, &Request::Status, |_| {}).await, Ok(Some(_))) {
+pub async fn wait_for_exit(directory: &Path) {
+    let deadline = now() + Duration::from_secs(2);
+    while now() < deadline && matches!(send_request(directory, &ControlRequest::Status, |_| {}).await, Ok(Some(_))) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

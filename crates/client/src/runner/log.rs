@@ -13,70 +13,70 @@ use image_cloud_base::id::NodeId;
 use parking_lot::Mutex;
 
 /// The queue capacity. Excess lines are dropped, and the log reports how many.
-const MOST_WAITING_LINES: usize = 4096;
+const MAX_QUEUED_LINES: usize = 4096;
 
 /// The number of recent lines retained in memory per node.
-const LAST_LINES: usize = 8;
+const TAIL_LINES: usize = 8;
 
 /// Longer lines are split.
-const LONGEST_LINE: u64 = 64 << 10;
+const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// A message for the writer thread.
-enum Entry {
+enum LogCommand {
     Line(String),
     /// Notifies the caller once all earlier lines are written.
     Flush(SyncSender<()>),
 }
 
 #[derive(Clone, Debug)]
-pub struct Log {
-    lines: SyncSender<Entry>,
-    last: Arc<Mutex<BTreeMap<NodeId, VecDeque<String>>>>,
+pub struct CombinedLog {
+    sender: SyncSender<LogCommand>,
+    tails: Arc<Mutex<BTreeMap<NodeId, VecDeque<String>>>>,
 }
 
-impl Log {
+impl CombinedLog {
     /// Spawns a thread that writes the log to `out`.
-    pub fn to(mut out: impl Write + Send + 'static) -> io::Result<Log> {
-        let (lines, waiting) = sync_channel(MOST_WAITING_LINES);
+    pub fn new(mut out: impl Write + Send + 'static) -> io::Result<CombinedLog> {
+        let (sender, receiver) = sync_channel(MAX_QUEUED_LINES);
         thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for entry in waiting {
+            for command in receiver {
                 // Ignore errors: the reader may have exited.
-                let _ = match entry {
-                    Entry::Line(line) => out.write_all(line.as_bytes()),
-                    Entry::Flush(done) => out.flush().map(|()| drop(done)),
+                let _ = match command {
+                    LogCommand::Line(line) => out.write_all(line.as_bytes()),
+                    LogCommand::Flush(ack) => out.flush().map(|()| drop(ack)),
                 };
             }
         })?;
-        Ok(Log { lines, last: Arc::default() })
+        Ok(CombinedLog { sender, tails: Arc::default() })
     }
 
-    /// Spawns a thread that logs a node's output until the node exits, and copies it to `own_file` if given.
+    /// Spawns a thread that logs a node's output until the node exits, and copies it to `node_file` if given.
     pub fn follow(
         &self,
         node: NodeId,
         output: impl Read + Send + 'static,
-        mut own_file: Option<File>,
+        mut node_file: Option<File>,
     ) -> io::Result<()> {
         // Clear the tail of the node's previous process.
-        self.last.lock().remove(&node);
+        self.tails.lock().remove(&node);
         let log = self.clone();
         thread::Builder::new().name(format!("log-{node}")).spawn(move || {
             let mut output = BufReader::new(output);
-            let mut left_out = 0_u64;
+            let mut dropped = 0_u64;
             let mut line = Vec::new();
-            while (&mut output).take(LONGEST_LINE).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-                if let Some(file) = &mut own_file {
+            while (&mut output).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
+                if let Some(file) = &mut node_file {
                     let _ = file.write_all(&line);
                 }
                 let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-                log.remember(node, &text);
-                let gap = match left_out {
+                log.push_tail(node, &text);
+                let gap = match dropped {
                     0 => String::new(),
-                    _ => format!("node {node} | ({left_out} lines left out here)\n"),
+                    _ => format!("node {node} | ({dropped} lines left out here)\n"),
                 };
-                match log.lines.try_send(Entry::Line(format!("{gap}node {node} | {text}\n"))) {
-                    Ok(()) => left_out = 0,
-                    Err(_) => left_out += 1,
+                match log.sender.try_send(LogCommand::Line(format!("{gap}node {node} | {text}\n"))) {
+                    Ok(()) => dropped = 0,
+                    Err(_) => dropped += 1,
                 }
                 line.clear();
             }
@@ -84,59 +84,59 @@ impl Log {
         Ok(())
     }
 
-    fn remember(&self, node: NodeId, line: &str) {
-        let mut last = self.last.lock();
-        let lines = last.entry(node).or_default();
-        if lines.len() == LAST_LINES {
+    fn push_tail(&self, node: NodeId, line: &str) {
+        let mut tails = self.tails.lock();
+        let lines = tails.entry(node).or_default();
+        if lines.len() == TAIL_LINES {
             lines.pop_front();
         }
         lines.push_back(line.to_owned());
     }
 
     /// Logs a message from the runner.
-    pub fn say(&self, text: &str) {
-        let _ = self.lines.try_send(Entry::Line(format!("runner | {text}\n")));
+    pub fn write_runner_line(&self, text: &str) {
+        let _ = self.sender.try_send(LogCommand::Line(format!("runner | {text}\n")));
     }
 
     /// Waits up to one second for queued lines to be written.
     pub fn flush(&self) {
-        let (done, written) = sync_channel(1);
-        if self.lines.try_send(Entry::Flush(done)).is_ok() {
-            let _ = written.recv_timeout(Duration::from_secs(1));
+        let (ack, ack_rx) = sync_channel(1);
+        if self.sender.try_send(LogCommand::Flush(ack)).is_ok() {
+            let _ = ack_rx.recv_timeout(Duration::from_secs(1));
         }
     }
 
     /// Returns a node's most recent lines.
     pub fn last_lines(&self, node: NodeId) -> String {
-        let last = self.last.lock();
-        last.get(&node).map_or_else(String::new, |lines| lines.iter().cloned().collect::<Vec<_>>().join("\n"))
+        let tails = self.tails.lock();
+        tails.get(&node).map_or_else(String::new, |lines| lines.iter().cloned().collect::<Vec<_>>().join("\n"))
     }
 }
 
 /// A log file that is rotated to `NAME.old` when it exceeds a size limit.
-pub struct BoundedFile {
+pub struct RotatingFile {
     path: PathBuf,
     file: File,
     bytes: u64,
 }
 
-impl BoundedFile {
+impl RotatingFile {
     /// The rotation threshold. The two files together use at most twice this size.
-    const LONGEST: u64 = 32 << 20;
+    const MAX_BYTES: u64 = 32 << 20;
 
     /// Opens the file for appending, creating it if necessary.
-    pub fn open(path: &Path) -> io::Result<BoundedFile> {
+    pub fn open(path: &Path) -> io::Result<RotatingFile> {
         let file = File::options().create(true).append(true).open(path)?;
         let bytes = file.metadata()?.len();
-        Ok(BoundedFile { path: path.to_owned(), file, bytes })
+        Ok(RotatingFile { path: path.to_owned(), file, bytes })
     }
 }
 
-impl Write for BoundedFile {
+impl Write for RotatingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.bytes > BoundedFile::LONGEST {
+        if self.bytes > RotatingFile::MAX_BYTES {
             std::fs::rename(&self.path, self.path.with_added_extension("old"))?;
-            *self = BoundedFile::open(&self.path)?;
+            *self = RotatingFile::open(&self.path)?;
         }
         let written = self.file.write(bytes)?;
         self.bytes += written as u64;
@@ -153,29 +153,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_line_names_its_node_and_the_last_lines_are_kept() {
+    fn lines_are_prefixed_and_tail_is_retained() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("nodes.log");
-        let log = Log::to(BoundedFile::open(&path).unwrap()).unwrap();
+        let log = CombinedLog::new(RotatingFile::open(&path).unwrap()).unwrap();
         let text: String = (1..=20).map(|number| format!("line {number}\n")).collect();
         log.follow(NodeId(2), io::Cursor::new(text), None).unwrap();
-        let end = image_cloud_base::time::now() + std::time::Duration::from_secs(30);
-        let written = || std::fs::read_to_string(&path).unwrap();
-        while !written().contains("line 20\n") {
-            assert!(image_cloud_base::time::now() < end, "{}", written());
+        let deadline = image_cloud_base::time::now() + std::time::Duration::from_secs(30);
+        let contents = || std::fs::read_to_string(&path).unwrap();
+        while !contents().contains("line 20\n") {
+            assert!(image_cloud_base::time::now() < deadline, "{}", contents());
             thread::yield_now();
         }
-        assert!(written().starts_with("node 2 | line 1\nnode 2 | line 2\n"), "{}", written());
-        let last = log.last_lines(NodeId(2));
-        assert!(last.starts_with("line 13\n") && last.ends_with("line 20"), "{last}");
+        assert!(contents().starts_with("node 2 | line 1\nnode 2 | line 2\n"), "{}", contents());
+        let tail = log.last_lines(NodeId(2));
+        assert!(tail.starts_with("line 13\n") && tail.ends_with("line 20"), "{tail}");
     }
 
     #[test]
-    fn a_log_does_not_fill_the_disk() {
+    fn file_rotates_at_size_limit() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("nodes.log");
-        File::create(&path).unwrap().set_len(BoundedFile::LONGEST + 1).unwrap();
-        BoundedFile::open(&path).unwrap().write_all(b"new").unwrap();
+        File::create(&path).unwrap().set_len(RotatingFile::MAX_BYTES + 1).unwrap();
+        RotatingFile::open(&path).unwrap().write_all(b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
         assert!(directory.path().join("nodes.log.old").exists());
     }

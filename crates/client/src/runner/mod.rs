@@ -2,9 +2,9 @@
 //!
 //! | Item | Purpose |
 //! |---|---|
-//! | [`Processes`], [`Log`], [`free_place`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
+//! | [`NodeProcesses`], [`CombinedLog`], [`find_free_addresses`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
 //! | `restarts` | Pure restart policy |
-//! | [`Chosen`] | Selects the cluster for a command |
+//! | [`SelectedCluster`] | Selects the cluster for a command |
 //! | [`Runner`] | Supervises the nodes of `cloud-node up` |
 //! | [`control`] | The control socket used by `cloud-node down` and other commands |
 //!
@@ -23,11 +23,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-pub use self::log::{BoundedFile, Log};
-pub use ports::free_place;
-pub use processes::{Inputs, Processes};
-pub use select_cluster::Chosen;
-pub use supervisor::{Plan, Runner, Say, listens};
+pub use self::log::{CombinedLog, RotatingFile};
+pub use ports::find_free_addresses;
+pub use processes::{NodeProcesses, StdinHandles};
+pub use select_cluster::SelectedCluster;
+pub use supervisor::{ProgressSender, Runner, RunnerConfig, is_listening};
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
@@ -43,7 +43,7 @@ pub enum RunnerError {
     Secrets(#[from] SecretsError),
     #[error(transparent)]
     Client(#[from] ClientError),
-    #[error("cannot use {}: {source}{}", .path.display(), owner(.path, .source))]
+    #[error("cannot use {}: {source}{}", .path.display(), ownership_hint(.path, .source))]
     File { path: PathBuf, source: std::io::Error },
     #[error(
         "{} is of a cluster with {known} nodes: add nodes to it (docs/cluster.md), or delete it with `cloud-node reset all`, after which no \
@@ -57,20 +57,20 @@ pub enum RunnerError {
 
 /// Returns a hint that names the path's owner if access was denied. This typically happens after running the nodes with
 /// `sudo`.
-fn owner(path: &Path, source: &io::Error) -> String {
+fn ownership_hint(path: &Path, source: &io::Error) -> String {
     if source.kind() != io::ErrorKind::PermissionDenied {
         return String::new();
     }
     let owner = path.ancestors().find_map(|path| Some((path, std::fs::metadata(path).ok()?.uid())));
-    owner.map_or_else(String::new, |(path, user)| {
+    owner.map_or_else(String::new, |(path, uid)| {
         let path = path.display();
-        format!("; {path} belongs to user {user}: run this as that user, or take the directory over with `sudo chown -R $USER {path}`")
+        format!("; {path} belongs to user {uid}: run this as that user, or take the directory over with `sudo chown -R $USER {path}`")
     })
 }
 
 impl RunnerError {
     /// Whether the error was caused by the user's input rather than the environment.
-    pub const fn is_usage(&self) -> bool {
+    pub const fn is_usage_error(&self) -> bool {
         matches!(self, RunnerError::Config(_) | RunnerError::FewerNodes { .. })
     }
 }

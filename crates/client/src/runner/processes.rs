@@ -8,26 +8,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::state_sync::END_OF_FAILURE;
+use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::time::now;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 
-const LOOK: Duration = Duration::from_millis(5);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A set of node processes, killed on drop. If this process is killed, their stdin pipes close, which stops nodes
 /// started with `--with-parent`.
 #[derive(Debug, Default)]
-pub struct Processes {
+pub struct NodeProcesses {
     children: BTreeMap<NodeId, Child>,
-    inputs: Inputs,
+    inputs: StdinHandles,
 }
 
 /// The nodes' stdin pipes.
 #[derive(Clone, Debug, Default)]
-pub struct Inputs(Arc<Mutex<BTreeMap<NodeId, ChildStdin>>>);
+pub struct StdinHandles(Arc<Mutex<BTreeMap<NodeId, ChildStdin>>>);
 
-impl Inputs {
+impl StdinHandles {
     /// Ends a node's simulated failure. The command is sent over stdin because a failed node ignores the network.
     ///
     /// # Errors
@@ -35,12 +35,12 @@ impl Inputs {
     pub fn end_failure(&self, node: NodeId) -> io::Result<()> {
         let mut inputs = self.0.lock();
         let input = inputs.get_mut(&node).ok_or(ErrorKind::NotFound)?;
-        writeln!(input, "{END_OF_FAILURE}")?;
+        writeln!(input, "{RECOVER_COMMAND}")?;
         input.flush()
     }
 }
 
-impl Processes {
+impl NodeProcesses {
     /// Spawns a node. The caller configures its output on `command`.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Processes {
         Ok(self.children.entry(node).or_insert(child))
     }
 
-    /// Returns the running nodes, including exited ones that [`ended`](Self::ended) has not reported yet.
+    /// Returns the running nodes, including exited ones that [`reap`](Self::reap) has not reported yet.
     pub fn running(&self) -> Vec<NodeId> {
         self.children.keys().copied().collect()
     }
@@ -69,7 +69,7 @@ impl Processes {
     }
 
     /// The nodes' stdin pipes, for sending commands to nodes that ignore the network.
-    pub fn inputs(&self) -> Inputs {
+    pub fn inputs(&self) -> StdinHandles {
         self.inputs.clone()
     }
 
@@ -95,28 +95,28 @@ impl Processes {
     }
 
     /// Reaps the nodes that have exited since the last call and returns their exit statuses.
-    pub fn ended(&mut self) -> Vec<(NodeId, ExitStatus)> {
-        self.running().into_iter().filter_map(|node| Some((node, self.ended_one(node)?))).collect()
+    pub fn reap(&mut self) -> Vec<(NodeId, ExitStatus)> {
+        self.running().into_iter().filter_map(|node| Some((node, self.reap_node(node)?))).collect()
     }
 
     /// Reaps `node` and returns its exit status, if it has exited.
-    pub fn ended_one(&mut self, node: NodeId) -> Option<ExitStatus> {
+    pub fn reap_node(&mut self, node: NodeId) -> Option<ExitStatus> {
         let status = self.children.get_mut(&node)?.try_wait().ok()??;
         self.children.remove(&node);
         self.inputs.0.lock().remove(&node);
         Some(status)
     }
 
-    /// Sends SIGTERM to all nodes and kills those still running after `limit`. Returns the killed nodes.
-    pub fn stop_all(&mut self, limit: Duration) -> Vec<NodeId> {
+    /// Sends SIGTERM to all nodes and kills those still running after `timeout`. Returns the killed nodes.
+    pub fn stop_all(&mut self, timeout: Duration) -> Vec<NodeId> {
         for node in self.running() {
             // The node may already have exited.
             let _ = self.signal(node, Signal::TERM);
         }
-        let end = now() + limit;
-        while !self.children.is_empty() && now() < end {
-            self.ended();
-            std::thread::sleep(LOOK);
+        let deadline = now() + timeout;
+        while !self.children.is_empty() && now() < deadline {
+            self.reap();
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         let killed = self.running();
         for node in &killed {
@@ -126,7 +126,7 @@ impl Processes {
     }
 }
 
-impl Drop for Processes {
+impl Drop for NodeProcesses {
     fn drop(&mut self) {
         for node in self.running() {
             let _ = self.kill(node);

@@ -4,44 +4,44 @@ use std::time::Duration;
 
 /// The number of consecutive failed starts after which a node is not restarted. A start fails if the node exits before
 /// becoming ready.
-const MOST_FAILED_STARTS: u32 = 5;
+const MAX_FAILED_STARTS: u32 = 5;
 
 /// The delay after the first failed start. It doubles with each further failure.
-const PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// Tracks one node's consecutive failed starts.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Restarts {
-    failed: u32,
+pub struct RestartPolicy {
+    failed_starts: u32,
 }
 
 /// The action to take after a node exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum RestartDecision {
     /// Restart the node after this delay.
-    Start(Duration),
+    RestartAfter(Duration),
     /// The exit is final: the node was stopped, has an invalid configuration, or was removed from the cluster.
-    Ended,
+    StayDown,
     /// The node has failed to start too many times.
-    Hopeless,
+    GiveUp,
 }
 
-impl Restarts {
+impl RestartPolicy {
     /// Resets the failure count once the node is serving requests.
-    pub fn is_ready(&mut self) {
-        self.failed = 0;
+    pub fn on_ready(&mut self) {
+        self.failed_starts = 0;
     }
 
     /// Records an exit and decides whether to restart. `code` is `None` if the node was killed by a signal.
-    pub fn ended(&mut self, code: Option<i32>) -> Next {
+    pub fn on_exit(&mut self, code: Option<i32>) -> RestartDecision {
         // `cloud-node --help` lists these exit codes.
         if matches!(code, Some(0 | 2 | 5)) {
-            return Next::Ended;
+            return RestartDecision::StayDown;
         }
-        self.failed += 1;
-        match self.failed {
-            MOST_FAILED_STARTS.. => Next::Hopeless,
-            failed => Next::Start(PAUSE * (1 << (failed - 1))),
+        self.failed_starts += 1;
+        match self.failed_starts {
+            MAX_FAILED_STARTS.. => RestartDecision::GiveUp,
+            failed_starts => RestartDecision::RestartAfter(INITIAL_RESTART_DELAY * (1 << (failed_starts - 1))),
         }
     }
 }
@@ -51,21 +51,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_given_up_after_five_failed_starts_in_a_row() {
-        let mut node = Restarts::default();
-        let pauses = [100, 200, 400, 800].map(|pause| Next::Start(Duration::from_millis(pause)));
-        assert_eq!([None, Some(1), None, Some(1)].map(|code| node.ended(code)), pauses);
-        assert_eq!(node.ended(Some(1)), Next::Hopeless);
+    fn gives_up_after_five_consecutive_failed_starts() {
+        let mut policy = RestartPolicy::default();
+        let backoffs =
+            [100, 200, 400, 800].map(|delay_ms| RestartDecision::RestartAfter(Duration::from_millis(delay_ms)));
+        assert_eq!([None, Some(1), None, Some(1)].map(|code| policy.on_exit(code)), backoffs);
+        assert_eq!(policy.on_exit(Some(1)), RestartDecision::GiveUp);
 
-        let mut node = Restarts::default();
+        let mut policy = RestartPolicy::default();
         for _ in 0..100 {
-            assert_eq!(node.ended(None), pauses[0]);
-            node.is_ready();
+            assert_eq!(policy.on_exit(None), backoffs[0]);
+            policy.on_ready();
         }
     }
 
     #[test]
-    fn a_node_that_ended_for_good_is_not_started_again() {
-        assert_eq!([0, 2, 5].map(|code| Restarts::default().ended(Some(code))), [Next::Ended; 3]);
+    fn terminal_exit_codes_are_not_restarted() {
+        assert_eq!([0, 2, 5].map(|code| RestartPolicy::default().on_exit(Some(code))), [RestartDecision::StayDown; 3]);
     }
 }

@@ -9,30 +9,34 @@ use image_cloud_base::fs::create_directory;
 use super::RunnerError;
 
 /// The runner's subdirectory of the data directory.
-const RUN: &str = "run";
+const RUN_DIRECTORY: &str = "run";
 
-/// The configuration file that [`Chosen::with_nodes`] generates in the runner's directory.
-const OWN_CONFIG: &str = "cluster.toml";
+/// The configuration file that [`SelectedCluster::with_nodes`] generates in the runner's directory.
+const GENERATED_CONFIG_FILE: &str = "cluster.toml";
 
 #[derive(Clone, Debug)]
-pub struct Chosen {
+pub struct SelectedCluster {
     pub config: ClusterConfig,
     /// The configuration file, if any.
     pub file: Option<PathBuf>,
 }
 
-impl Chosen {
-    /// Loads the configuration at `named`. If it is `None`, prefers a cluster created by
+impl SelectedCluster {
+    /// Loads the configuration at `config_path`. If it is `None`, prefers a cluster created by
     /// [`with_nodes`](Self::with_nodes) that has data, and falls back to the default configuration.
-    pub fn load(named: Option<&Path>, data: Option<&Path>) -> Result<Chosen, RunnerError> {
-        let of = |file: Option<&Path>| -> Result<Chosen, RunnerError> {
+    pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, RunnerError> {
+        let load_from = |file: Option<&Path>| -> Result<SelectedCluster, RunnerError> {
             let mut config = ClusterConfig::load(file)?;
             config.data = data.map_or(config.data, Path::to_owned);
-            Ok(Chosen { config, file: file.map(Path::to_owned) })
+            Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
         };
-        let chosen = of(named)?;
-        let made = chosen.directory().join(OWN_CONFIG);
-        if named.is_none() && made.exists() && chosen.nodes_with_data()? > 0 { of(Some(&made)) } else { Ok(chosen) }
+        let selected = load_from(config_path)?;
+        let generated = selected.directory().join(GENERATED_CONFIG_FILE);
+        if config_path.is_none() && generated.exists() && selected.count_nodes_with_data()? > 0 {
+            load_from(Some(&generated))
+        } else {
+            Ok(selected)
+        }
     }
 
     /// Selects a local cluster of `count` nodes: either a new one, or the first `count` nodes of the existing one.
@@ -40,34 +44,38 @@ impl Chosen {
     ///
     /// # Errors
     /// Fails on an I/O error, or if the existing cluster has fewer than `count` nodes.
-    pub fn with_nodes(named: Option<&Path>, data: Option<&Path>, count: u16) -> Result<Chosen, RunnerError> {
-        let mut chosen = Chosen::load(named, data)?;
-        let known = chosen.config.nodes.len();
-        let has_data = chosen.nodes_with_data()? > 0;
-        if has_data && usize::from(count) > known {
-            return Err(RunnerError::FewerNodes { data: chosen.config.data, known });
+    pub fn with_nodes(
+        config_path: Option<&Path>,
+        data: Option<&Path>,
+        count: u16,
+    ) -> Result<SelectedCluster, RunnerError> {
+        let mut selected = SelectedCluster::load(config_path, data)?;
+        let configured = selected.config.nodes.len();
+        let has_data = selected.count_nodes_with_data()? > 0;
+        if has_data && usize::from(count) > configured {
+            return Err(RunnerError::FewerNodes { data: selected.config.data, known: configured });
         }
-        if !has_data && usize::from(count) != known {
-            let text = ClusterConfig::text_with_nodes(named, count)?;
-            let file = chosen.directory().join(OWN_CONFIG);
-            let write = || create_directory(&chosen.directory()).and_then(|()| fs::write(&file, text));
+        if !has_data && usize::from(count) != configured {
+            let text = ClusterConfig::text_with_nodes(config_path, count)?;
+            let file = selected.directory().join(GENERATED_CONFIG_FILE);
+            let write = || create_directory(&selected.directory()).and_then(|()| fs::write(&file, text));
             write().map_err(|source| RunnerError::File { path: file.clone(), source })?;
-            chosen = Chosen { config: ClusterConfig::load(Some(&file))?, file: Some(file) };
-            chosen.config.data = data.map_or(chosen.config.data, Path::to_owned);
+            selected = SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) };
+            selected.config.data = data.map_or(selected.config.data, Path::to_owned);
         }
-        chosen.config.nodes.truncate(usize::from(count));
-        Ok(chosen)
+        selected.config.nodes.truncate(usize::from(count));
+        Ok(selected)
     }
 
     /// The directory for the runner's log and socket.
     pub fn directory(&self) -> PathBuf {
-        self.config.data.join(RUN)
+        self.config.data.join(RUN_DIRECTORY)
     }
 
     /// Counts the nodes that have a data directory.
-    fn nodes_with_data(&self) -> Result<usize, RunnerError> {
-        let unreadable = |source| RunnerError::File { path: self.config.data.clone(), source };
-        Ok(self.config.node_directories().map_err(unreadable)?.len())
+    fn count_nodes_with_data(&self) -> Result<usize, RunnerError> {
+        let io_error = |source| RunnerError::File { path: self.config.data.clone(), source };
+        Ok(self.config.node_directories().map_err(io_error)?.len())
     }
 }
 
@@ -78,28 +86,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_of_five_stays_one_of_five_until_its_data_is_gone() {
+    fn generated_cluster_size_persists_once_it_has_data() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
-        let nodes = |chosen: Result<Chosen, RunnerError>| chosen.unwrap().config.nodes.len();
-        let load = || Chosen::load(None, Some(&data));
-        let with = |count| Chosen::with_nodes(None, Some(&data), count);
-        assert_eq!(nodes(load()), 3, "as configured");
-        assert_eq!((nodes(with(5)), nodes(load())), (5, 3), "the new cluster has no data yet");
+        let node_count = |selected: Result<SelectedCluster, RunnerError>| selected.unwrap().config.nodes.len();
+        let load = || SelectedCluster::load(None, Some(&data));
+        let with_nodes = |count| SelectedCluster::with_nodes(None, Some(&data), count);
+        assert_eq!(node_count(load()), 3, "as configured");
+        assert_eq!((node_count(with_nodes(5)), node_count(load())), (5, 3), "the new cluster has no data yet");
         fs::create_dir(data.join("node-1")).unwrap();
-        assert_eq!((nodes(load()), nodes(with(5)), nodes(with(3))), (5, 5, 3));
-        let chosen = load().unwrap();
-        assert_eq!(chosen.config.node(NodeId(5)).unwrap().http.to_string(), "127.0.0.1:8005");
-        assert!(with(6).unwrap_err().to_string().contains("5 nodes"));
+        assert_eq!((node_count(load()), node_count(with_nodes(5)), node_count(with_nodes(3))), (5, 5, 3));
+        let selected = load().unwrap();
+        assert_eq!(selected.config.node(NodeId(5)).unwrap().http.to_string(), "127.0.0.1:8005");
+        assert!(with_nodes(6).unwrap_err().to_string().contains("5 nodes"));
     }
 
     #[test]
-    fn a_named_configuration_is_not_mixed_with_another() {
+    fn explicit_config_overrides_generated_config() {
         let root = tempfile::tempdir().unwrap();
-        let (data, named) = (root.path().join("data"), root.path().join("second.toml"));
-        fs::write(&named, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
-        Chosen::with_nodes(None, Some(&data), 5).unwrap();
+        let (data, config_path) = (root.path().join("data"), root.path().join("second.toml"));
+        fs::write(&config_path, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
+        SelectedCluster::with_nodes(None, Some(&data), 5).unwrap();
         fs::create_dir(data.join("node-1")).unwrap();
-        assert_eq!(Chosen::load(Some(&named), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
+        assert_eq!(SelectedCluster::load(Some(&config_path), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
     }
 }

@@ -9,77 +9,77 @@ use std::time::Duration;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Signal;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{sleep, timeout};
 
-use super::restart_policy::{Next, Restarts};
-use super::{Log, Processes, RunnerError};
+use super::restart_policy::{RestartDecision, RestartPolicy};
+use super::{CombinedLog, NodeProcesses, RunnerError};
 use crate::observe::Overview;
 use crate::{ClientSettings, Cluster};
 
 /// The interval between checks for exited processes.
-const LOOK: Duration = Duration::from_millis(20);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval between readiness probes of a starting node.
-const ASK: Duration = Duration::from_millis(100);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a node to become ready before reporting a failure.
-const PATIENCE: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may remain outside the cluster before this is reported. Every node is briefly outside after it
 /// starts.
-const OUTSIDE: Duration = Duration::from_secs(3);
+const JOIN_GRACE_WINDOW: Duration = Duration::from_secs(3);
 /// How long a runner with no nodes waits for its first request.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for shutdown, in addition to the time for draining jobs.
-const STOP_SLACK: Duration = Duration::from_secs(3);
+const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Streams progress lines to the client of a request.
-pub type Say = Sender<String>;
+pub type ProgressSender = Sender<String>;
 
 /// The runner's configuration.
-pub struct Plan {
+pub struct RunnerConfig {
     pub config: ClusterConfig,
     /// Builds the command that starts a node.
     pub command: Box<dyn Fn(NodeId) -> Command + Send + Sync>,
     /// Whether to restart crashed nodes.
     pub restarts: bool,
     /// The combined log of all nodes.
-    pub log: Log,
+    pub log: CombinedLog,
 }
 
 pub struct Runner {
-    plan: Plan,
+    options: RunnerConfig,
     client: Cluster,
-    state: Mutex<State>,
+    state: Mutex<RunnerState>,
 }
 
 #[derive(Default)]
-struct State {
+struct RunnerState {
     /// Whether the runner exits when no nodes are left. False before the first start and while a node is being
     /// restarted.
-    ends_with_last_node: bool,
+    exits_with_last_node: bool,
     /// Whether a stop of all nodes was requested. No node is started after that.
-    is_ending: bool,
-    processes: Processes,
-    nodes: BTreeMap<NodeId, Watched>,
+    is_shutting_down: bool,
+    processes: NodeProcesses,
+    nodes: BTreeMap<NodeId, SupervisedNode>,
 }
 
 #[derive(Default)]
-struct Watched {
-    phase: Phase,
-    restarts: Restarts,
+struct SupervisedNode {
+    phase: NodePhase,
+    restarts: RestartPolicy,
     /// Whether the node exited unexpectedly or failed to start.
-    is_missing: bool,
+    has_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
+enum NodePhase {
     #[default]
     Starting,
     Ready,
     /// The node has exited and will be restarted at this time.
-    Pausing(Moment),
+    Backoff(MonotonicTime),
     Stopping,
     /// The node is stopped and will not be restarted.
     Down,
@@ -91,220 +91,230 @@ impl Runner {
     ///
     /// # Errors
     /// Fails if the secrets or the configuration are invalid, or if called outside a Tokio runtime.
-    pub fn new(plan: Plan) -> Result<Runner, RunnerError> {
-        let first = plan.config.nodes.first().map(|node| node.id).unwrap_or_default();
-        let secrets = plan.config.node_secrets(first)?;
-        let client = Cluster::new(ClientSettings::beside(&plan.config, &secrets, rand::random()))?;
-        Ok(Runner { plan, client, state: Mutex::default() })
+    pub fn new(options: RunnerConfig) -> Result<Runner, RunnerError> {
+        let first = options.config.nodes.first().map(|node| node.id).unwrap_or_default();
+        let secrets = options.config.node_secrets(first)?;
+        let client = Cluster::new(ClientSettings::from_node_secrets(&options.config, &secrets, rand::random()))?;
+        Ok(Runner { options, client, state: Mutex::default() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RunnerState> {
         self.state.lock()
     }
 
-    fn phase(&self, node: NodeId) -> Phase {
-        self.state().nodes.get(&node).map_or(Phase::Down, |watched| watched.phase)
+    fn phase(&self, node: NodeId) -> NodePhase {
+        self.state().nodes.get(&node).map_or(NodePhase::Down, |supervised| supervised.phase)
     }
 
     /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
-    pub async fn watch(&self) -> bool {
-        let began = now();
-        let mut asked = began;
+    pub async fn supervise(&self) -> bool {
+        let start = now();
+        let mut last_probe = start;
         loop {
-            self.look();
+            self.check_processes();
             let starting: Vec<NodeId> = {
                 let state = self.state();
-                let has_idled_out = state.nodes.is_empty() && now().since(began) > IDLE;
-                if (state.ends_with_last_node || state.is_ending || has_idled_out)
-                    && state.nodes.values().all(|watched| watched.phase == Phase::Down)
+                let has_idled_out = state.nodes.is_empty() && now().since(start) > IDLE_TIMEOUT;
+                if (state.exits_with_last_node || state.is_shutting_down || has_idled_out)
+                    && state.nodes.values().all(|supervised| supervised.phase == NodePhase::Down)
                 {
-                    self.plan.log.flush();
-                    return !state.nodes.values().any(|watched| watched.is_missing);
+                    self.options.log.flush();
+                    return !state.nodes.values().any(|supervised| supervised.has_failed);
                 }
-                let is_starting = |(_, watched): &(&NodeId, &Watched)| watched.phase == Phase::Starting;
+                let is_starting =
+                    |(_, supervised): &(&NodeId, &SupervisedNode)| supervised.phase == NodePhase::Starting;
                 state.nodes.iter().filter(is_starting).map(|(node, _)| *node).collect()
             };
-            if now().since(asked) >= ASK {
-                asked = now();
+            if now().since(last_probe) >= READY_POLL_INTERVAL {
+                last_probe = now();
                 let ready = starting.into_iter().map(async |node| (node, self.client.ready(node).await.is_ok()));
                 for (node, _) in futures::future::join_all(ready).await.into_iter().filter(|(_, ready)| *ready) {
-                    if let Some(watched) = self.state().nodes.get_mut(&node)
-                        && watched.phase == Phase::Starting
+                    if let Some(supervised) = self.state().nodes.get_mut(&node)
+                        && supervised.phase == NodePhase::Starting
                     {
-                        watched.phase = Phase::Ready;
-                        watched.restarts.is_ready();
-                        if std::mem::take(&mut watched.is_missing) {
-                            self.plan.log.say(&format!("node {node} is ready again"));
+                        supervised.phase = NodePhase::Ready;
+                        supervised.restarts.on_ready();
+                        if std::mem::take(&mut supervised.has_failed) {
+                            self.options.log.write_runner_line(&format!("node {node} is ready again"));
                         }
                     }
                 }
             }
-            sleep(LOOK).await;
+            sleep(PROCESS_POLL_INTERVAL).await;
         }
     }
 
     /// Reaps exited nodes and restarts those whose backoff has elapsed.
-    fn look(&self) {
+    fn check_processes(&self) {
         let mut state = self.state();
-        for (node, status) in state.processes.ended() {
-            let Some(watched) = state.nodes.get_mut(&node) else { continue };
-            watched.phase = if watched.phase == Phase::Stopping {
-                Phase::Down
+        for (node, status) in state.processes.reap() {
+            let Some(supervised) = state.nodes.get_mut(&node) else { continue };
+            supervised.phase = if supervised.phase == NodePhase::Stopping {
+                NodePhase::Down
             } else {
-                self.phase_after_end(node, status, watched)
+                self.phase_after_exit(node, status, supervised)
             };
         }
-        let is_due = |watched: &Watched| matches!(watched.phase, Phase::Pausing(until) if until <= now());
+        let is_due =
+            |supervised: &SupervisedNode| matches!(supervised.phase, NodePhase::Backoff(until) if until <= now());
         let due: Vec<NodeId> =
-            state.nodes.iter().filter(|(_, watched)| is_due(watched)).map(|(node, _)| *node).collect();
+            state.nodes.iter().filter(|(_, supervised)| is_due(supervised)).map(|(node, _)| *node).collect();
         for node in due {
             if let Err(error) = self.spawn(&mut state, node) {
-                self.plan.log.say(&format!("node {node} cannot be started: {error}"));
+                self.options.log.write_runner_line(&format!("node {node} cannot be started: {error}"));
             }
         }
     }
 
     /// Applies the restart policy to a node that exited unexpectedly, and logs the decision.
-    fn phase_after_end(&self, node: NodeId, status: ExitStatus, watched: &mut Watched) -> Phase {
-        watched.is_missing = true;
-        let (what, phase) = match watched.restarts.ended(status.code()) {
-            Next::Start(pause) if self.plan.restarts => {
-                ("it is started again".to_owned(), Phase::Pausing(now() + pause))
+    fn phase_after_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) -> NodePhase {
+        supervised.has_failed = true;
+        let (action, phase) = match supervised.restarts.on_exit(status.code()) {
+            RestartDecision::RestartAfter(delay) if self.options.restarts => {
+                ("it is started again".to_owned(), NodePhase::Backoff(now() + delay))
             }
-            Next::Start(_) | Next::Ended => ("it stays down".to_owned(), Phase::Down),
-            Next::Hopeless => {
-                let last = self.plan.log.last_lines(node);
-                (format!("as often before it was ready: it is left alone; its last lines:\n{last}"), Phase::Down)
+            RestartDecision::RestartAfter(_) | RestartDecision::StayDown => {
+                ("it stays down".to_owned(), NodePhase::Down)
+            }
+            RestartDecision::GiveUp => {
+                let tail = self.options.log.last_lines(node);
+                (format!("as often before it was ready: it is left alone; its last lines:\n{tail}"), NodePhase::Down)
             }
         };
-        self.plan.log.say(&format!("node {node} has ended ({status}), {what}"));
+        self.options.log.write_runner_line(&format!("node {node} has ended ({status}), {action}"));
         phase
     }
 
-    fn spawn(&self, state: &mut State, node: NodeId) -> std::io::Result<()> {
-        let mut command = (self.plan.command)(node);
+    fn spawn(&self, state: &mut RunnerState, node: NodeId) -> std::io::Result<()> {
+        let mut command = (self.options.command)(node);
         // Merge stdout (e.g. election results) and stderr into one log.
-        let (lines, output) = std::io::pipe()?;
-        command.stdout(output.try_clone()?).stderr(output);
-        let started = state.processes.start(node, &mut command);
+        let (reader, writer) = std::io::pipe()?;
+        command.stdout(writer.try_clone()?).stderr(writer);
+        let result = state.processes.start(node, &mut command);
         // The command holds the pipe's write end. Drop it, or the log reader would never see EOF.
         drop(command);
-        let watched = state.nodes.entry(node).or_default();
-        started.inspect_err(|_| (watched.phase, watched.is_missing) = (Phase::Down, true))?;
-        watched.phase = Phase::Starting;
-        self.plan.log.follow(node, lines, None)
+        let supervised = state.nodes.entry(node).or_default();
+        result.inspect_err(|_| (supervised.phase, supervised.has_failed) = (NodePhase::Down, true))?;
+        supervised.phase = NodePhase::Starting;
+        self.options.log.follow(node, reader, None)
     }
 
-    /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `say` and
+    /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress` and
     /// returns whether all succeeded.
-    pub async fn start(&self, nodes: &[NodeId], say: &Say) -> bool {
-        let mut awaited = Vec::new();
-        let mut all_is_well = true;
+    pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
+        let mut pending = Vec::new();
+        let mut success = true;
         for &node in nodes {
-            let line = match self.start_one(node).await {
+            let line = match self.start_node(node).await {
                 Ok(None) => {
-                    awaited.push(node);
+                    pending.push(node);
                     continue;
                 }
                 Ok(Some(line)) => line,
                 Err(line) => {
-                    all_is_well = false;
+                    success = false;
                     line
                 }
             };
-            let _ = say.send(line).await;
+            let _ = progress.send(line).await;
         }
-        self.state().ends_with_last_node = true;
-        self.until_ready(awaited, say).await && all_is_well
+        self.state().exits_with_last_node = true;
+        self.wait_until_ready(pending, progress).await && success
     }
 
     /// Starts one node. Returns `None` if it was spawned, or a message if it was already running.
-    async fn start_one(&self, node: NodeId) -> Result<Option<String>, String> {
-        let configured = self.plan.config.node(node).map_err(|error| error.to_string())?;
-        let is_ending = || format!("node {node} was not started: all nodes are being stopped; try again in a moment");
-        if self.state().is_ending {
-            return Err(is_ending());
+    async fn start_node(&self, node: NodeId) -> Result<Option<String>, String> {
+        let node_config = self.options.config.node(node).map_err(|error| error.to_string())?;
+        let shutdown_message =
+            || format!("node {node} was not started: all nodes are being stopped; try again in a moment");
+        if self.state().is_shutting_down {
+            return Err(shutdown_message());
         }
-        if self.phase(node) == Phase::Stopping {
+        if self.phase(node) == NodePhase::Stopping {
             return Err(format!("node {node} is being stopped; try again in a moment"));
         }
         let pid = self.state().processes.pid(node);
         if let Some(pid) = pid {
             let reports = self.client.status().await;
             let mut statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-            let stands_by = match statuses.any(|status| status.node == node && status.stands_by) {
+            let standby_note = match statuses.any(|status| status.node == node && status.stands_by) {
                 true => format!(", and stands by: `client restart {node}` lets it take part again"),
                 false => String::new(),
             };
-            return Ok(Some(format!("node {node} runs already (pid {pid}){stands_by}")));
+            return Ok(Some(format!("node {node} runs already (pid {pid}){standby_note}")));
         }
-        if listens(&configured.http) {
-            let address = &configured.http;
+        if is_listening(&node_config.http) {
+            let address = &node_config.http;
             let reports = self.client.status().await;
             if reports.iter().any(|report| report.node == Some(node) && report.result.is_ok()) {
                 return Ok(Some(format!("node {node} runs already on {address}, and was started elsewhere")));
             }
-            if let Some(refusal) = self.client.refusal() {
-                return Err(format!("node {node} was not started: {refusal}"));
+            if let Some(error) = self.client.non_retryable_error() {
+                return Err(format!("node {node} was not started: {error}"));
             }
-            let missing = Watched { phase: Phase::Down, is_missing: true, ..Watched::default() };
-            self.state().nodes.insert(node, missing);
+            let failed = SupervisedNode { phase: NodePhase::Down, has_failed: true, ..SupervisedNode::default() };
+            self.state().nodes.insert(node, failed);
             return Err(format!(
                 "node {node} was not started: another program listens on {address}; free it, then `cloud-node up` again"
             ));
         }
         let mut state = self.state();
-        if state.is_ending {
-            return Err(is_ending());
+        if state.is_shutting_down {
+            return Err(shutdown_message());
         }
-        state.nodes.insert(node, Watched::default());
+        state.nodes.insert(node, SupervisedNode::default());
         self.spawn(&mut state, node).map_err(|error| format!("node {node} cannot be started: {error}"))?;
         Ok(None)
     }
 
-    /// Waits for each node's startup outcome and reports it to `say`. Returns whether all succeeded.
-    async fn until_ready(&self, mut awaited: Vec<NodeId>, say: &Say) -> bool {
-        let began = now();
-        let mut all_is_well = true;
-        while !awaited.is_empty() {
-            sleep(ASK).await;
-            let waited = now().since(began);
-            let overview = match waited > OUTSIDE {
-                true => Some(Overview::of(&self.client.status().await)),
+    /// Waits for each node's startup outcome and reports it to `progress`. Returns whether all succeeded.
+    async fn wait_until_ready(&self, mut pending: Vec<NodeId>, progress: &ProgressSender) -> bool {
+        let start = now();
+        let mut success = true;
+        while !pending.is_empty() {
+            sleep(READY_POLL_INTERVAL).await;
+            let elapsed = now().since(start);
+            let overview = match elapsed > JOIN_GRACE_WINDOW {
+                true => Some(Overview::from_reports(&self.client.status().await)),
                 false => None,
             };
             let mut lines = Vec::new();
-            awaited.retain(|&node| {
-                let outcome = self.outcome(node, overview.as_ref(), waited);
+            pending.retain(|&node| {
+                let outcome = self.startup_outcome(node, overview.as_ref(), elapsed);
                 if let Some((line, ready)) = &outcome {
                     lines.push(line.clone());
-                    all_is_well &= ready;
+                    success &= ready;
                 }
                 outcome.is_none()
             });
             for line in lines {
-                let _ = say.send(line).await;
+                let _ = progress.send(line).await;
             }
         }
-        all_is_well
+        success
     }
 
     /// Returns a status line and a success flag, or `None` while the node is still starting.
-    fn outcome(&self, node: NodeId, overview: Option<&Overview>, waited: Duration) -> Option<(String, bool)> {
+    fn startup_outcome(&self, node: NodeId, overview: Option<&Overview>, elapsed: Duration) -> Option<(String, bool)> {
         match self.phase(node) {
-            Phase::Ready => {
-                let url = self.plan.config.node(node).map(|place| self.plan.config.url(place)).unwrap_or_default();
+            NodePhase::Ready => {
+                let url = self
+                    .options
+                    .config
+                    .node(node)
+                    .map(|node_config| self.options.config.url(node_config))
+                    .unwrap_or_default();
                 let pid = self.state().processes.pid(node).unwrap_or_default();
                 return Some((format!("node {node} ready on {url} (pid {pid})"), true));
             }
-            Phase::Down | Phase::Stopping if self.state().is_ending => {
+            NodePhase::Down | NodePhase::Stopping if self.state().is_shutting_down => {
                 return Some((format!("node {node} was stopped meanwhile"), false));
             }
-            Phase::Down | Phase::Stopping => {
-                let last = self.plan.log.last_lines(node);
-                return Some((format!("node {node} did not start; its last lines:\n{last}"), false));
+            NodePhase::Down | NodePhase::Stopping => {
+                let tail = self.options.log.last_lines(node);
+                return Some((format!("node {node} did not start; its last lines:\n{tail}"), false));
             }
-            Phase::Starting | Phase::Pausing(_) => {}
+            NodePhase::Starting | NodePhase::Backoff(_) => {}
         }
         // Without a coordinator, the cluster may not have formed yet, so no node can be considered an outsider.
         let overview = overview.filter(|overview| overview.coordinator.is_some());
@@ -314,101 +324,110 @@ impl Runner {
             // A new node that is waiting to be added has not failed.
             return Some((line, overview.is_new(node)));
         }
-        if waited < PATIENCE {
+        if elapsed < READY_TIMEOUT {
             return None;
         }
-        let why = overview.map_or_else(String::new, |overview| format!(" ({})", overview.heading()));
-        let last = self.plan.log.last_lines(node);
-        let seconds = PATIENCE.as_secs();
-        Some((format!("node {node} is not ready after {seconds} s{why}, and runs on; its last lines:\n{last}"), false))
+        let coordinator_note = overview.map_or_else(String::new, |overview| format!(" ({})", overview.heading()));
+        let tail = self.options.log.last_lines(node);
+        let seconds = READY_TIMEOUT.as_secs();
+        Some((
+            format!(
+                "node {node} is not ready after {seconds} s{coordinator_note}, and runs on; its last lines:\n{tail}"
+            ),
+            false,
+        ))
     }
 
     /// Gracefully stops the given nodes, or all nodes. Each node first transfers leadership and drains its jobs.
-    pub async fn stop(&self, nodes: Option<&[NodeId]>, say: &Say) -> bool {
+    pub async fn stop(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
         let mut stopping = Vec::new();
         let mut lines = Vec::new();
-        let mut all_is_well = true;
+        let mut success = true;
         {
             let mut state = self.state();
-            state.is_ending |= nodes.is_none();
-            let known: Vec<NodeId> = state.nodes.keys().copied().collect();
-            for &node in nodes.unwrap_or(&known) {
-                let Some(watched) = state.nodes.get_mut(&node) else {
-                    all_is_well = false;
+            state.is_shutting_down |= nodes.is_none();
+            let all_nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
+            for &node in nodes.unwrap_or(&all_nodes) {
+                let Some(supervised) = state.nodes.get_mut(&node) else {
+                    success = false;
                     lines.push(format!(
                         "node {node} does not run here; one that was started elsewhere is stopped there"
                     ));
                     continue;
                 };
-                if watched.phase == Phase::Down {
+                if supervised.phase == NodePhase::Down {
                     lines.extend(nodes.map(|_| format!("node {node} is stopped already")));
                     continue;
                 }
                 stopping.push(node);
-                let before = watched.phase;
-                watched.phase = if matches!(before, Phase::Pausing(_)) { Phase::Down } else { Phase::Stopping };
-                watched.is_missing = false;
+                let previous = supervised.phase;
+                supervised.phase =
+                    if matches!(previous, NodePhase::Backoff(_)) { NodePhase::Down } else { NodePhase::Stopping };
+                supervised.has_failed = false;
                 // Do not signal a stopping node again, since a second signal aborts its jobs. Ignore errors: the node
                 // may already have exited.
-                if before != Phase::Stopping {
+                if previous != NodePhase::Stopping {
                     let _ = state.processes.signal(node, Signal::TERM);
                 }
             }
         }
-        let limit = Duration::from_secs_f64(self.plan.config.jobs.finish_s) + STOP_SLACK;
-        let end = now() + limit;
+        let stop_timeout = Duration::from_secs_f64(self.options.config.jobs.finish_s) + SHUTDOWN_GRACE_TIMEOUT;
+        let deadline = now() + stop_timeout;
         for node in stopping {
-            if timeout(end.since(now()), self.until_stopped(node)).await.is_err() {
-                self.plan.log.say(&format!("node {node} has not stopped after {} s, and is killed", limit.as_secs()));
+            if timeout(deadline.since(now()), self.wait_until_stopped(node)).await.is_err() {
+                self.options.log.write_runner_line(&format!(
+                    "node {node} has not stopped after {} s, and is killed",
+                    stop_timeout.as_secs()
+                ));
                 let _ = self.state().processes.signal(node, Signal::KILL);
-                self.until_stopped(node).await;
+                self.wait_until_stopped(node).await;
             }
             lines.push(format!("node {node} stopped"));
         }
         for line in lines {
-            let _ = say.send(line).await;
+            let _ = progress.send(line).await;
         }
-        all_is_well
+        success
     }
 
-    async fn until_stopped(&self, node: NodeId) {
-        while self.phase(node) == Phase::Stopping {
-            sleep(LOOK).await;
+    async fn wait_until_stopped(&self, node: NodeId) {
+        while self.phase(node) == NodePhase::Stopping {
+            sleep(PROCESS_POLL_INTERVAL).await;
         }
     }
 
     /// Kills a node with SIGKILL, simulating a power failure. The usual restart policy applies.
-    pub async fn kill(&self, node: NodeId, say: &Say) -> bool {
+    pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
         let killed = self.state().processes.signal(node, Signal::KILL).is_ok();
-        let again = if self.plan.restarts { "it is started again" } else { "it stays down" };
+        let action = if self.options.restarts { "it is started again" } else { "it stays down" };
         let line = match killed {
-            true => format!("node {node} is killed, and {again}"),
+            true => format!("node {node} is killed, and {action}"),
             false => format!("node {node} does not run here"),
         };
-        let _ = say.send(line).await;
+        let _ = progress.send(line).await;
         killed
     }
 
     /// Performs a rolling restart, waiting for each node to become ready. The coordinator goes last, so that leadership
     /// is transferred only once.
-    pub async fn restart(&self, nodes: Option<&[NodeId]>, say: &Say) -> bool {
-        let (running, are_all_meant) = (self.state().processes.running(), nodes.is_none());
+    pub async fn restart(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
+        let (running, restart_all) = (self.state().processes.running(), nodes.is_none());
         let mut nodes = nodes.map_or(running, <[NodeId]>::to_vec);
         let coordinator = self.client.coordinator().await.ok().map(|leadership| leadership.node);
         nodes.sort_by_key(|node| Some(*node) == coordinator);
         for node in nodes {
             let is_running = self.state().processes.pid(node).is_some();
-            if !is_running && are_all_meant {
+            if !is_running && restart_all {
                 // The node was stopped during the rolling restart.
                 continue;
             }
             if is_running {
                 // Keep the runner alive in case this is its only node.
-                self.state().ends_with_last_node = false;
-                self.stop(Some(&[node]), say).await;
+                self.state().exits_with_last_node = false;
+                self.stop(Some(&[node]), progress).await;
             }
             // A node that this runner did not start cannot be restarted and keeps running.
-            if !self.start(&[node], say).await || self.state().processes.pid(node).is_none() {
+            if !self.start(&[node], progress).await || self.state().processes.pid(node).is_none() {
                 return false;
             }
         }
@@ -418,23 +437,25 @@ impl Runner {
     /// Returns the state and process ID of each node.
     pub fn status(&self) -> Vec<(NodeId, String)> {
         let state = self.state();
-        let of = |(node, watched): (&NodeId, &Watched)| {
+        let describe = |(node, supervised): (&NodeId, &SupervisedNode)| {
             let pid = state.processes.pid(*node).map_or_else(String::new, |pid| format!(" (pid {pid})"));
-            let phase = match watched.phase {
-                Phase::Ready => "ready",
-                Phase::Starting => "not ready",
-                Phase::Pausing(_) => "died, starts again",
-                Phase::Stopping => "stopping",
-                Phase::Down => "down",
+            let phase = match supervised.phase {
+                NodePhase::Ready => "ready",
+                NodePhase::Starting => "not ready",
+                NodePhase::Backoff(_) => "died, starts again",
+                NodePhase::Stopping => "stopping",
+                NodePhase::Down => "down",
             };
             (*node, format!("{phase}{pid}"))
         };
-        state.nodes.iter().map(of).collect()
+        state.nodes.iter().map(describe).collect()
     }
 }
 
 /// Whether any process is listening on `address`.
-pub fn listens(address: &Address) -> bool {
+pub fn is_listening(address: &Address) -> bool {
     let resolved = address.to_string().to_socket_addrs();
-    resolved.is_ok_and(|mut all| all.any(|address| TcpStream::connect_timeout(&address, ASK).is_ok()))
+    resolved.is_ok_and(|mut addresses| {
+        addresses.any(|address| TcpStream::connect_timeout(&address, READY_POLL_INTERVAL).is_ok())
+    })
 }

@@ -8,13 +8,13 @@ use std::fs::{self, File};
 
 use image_cloud_base::config::secrets::{SecretsError, read_secret};
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_image::Preview;
+use image_cloud_image::PreviewKind;
 use serde::{Deserialize, Serialize};
 
 use crate::keystore::Identity;
 
 /// The subdirectory of the user's key directory that holds albums.
-const DIRECTORY: &str = "albums";
+const ALBUMS_DIRECTORY: &str = "albums";
 /// The subdirectory that maps each album's share link numbers to link IDs.
 const LINK_IDS_DIRECTORY: &str = "album-links";
 
@@ -29,7 +29,7 @@ pub struct Album {
     pub links: BTreeMap<u64, AlbumLink>,
     /// The kind of preview that recipients see before opening an image.
     #[serde(default)]
-    pub preview: Option<Preview>,
+    pub preview: Option<PreviewKind>,
 }
 
 /// A share link to an album.
@@ -44,26 +44,26 @@ pub struct AlbumLink {
 impl Identity {
     /// Takes an exclusive file lock on the albums. Dropping the file releases it.
     pub fn lock_albums(&self) -> Result<File, SecretsError> {
-        self.directory.child(DIRECTORY)?.lock()
+        self.directory.child(ALBUMS_DIRECTORY)?.lock()
     }
 
     /// Returns the user's albums, sorted by name.
     pub fn albums(&self) -> Result<Vec<Album>, SecretsError> {
-        if !self.directory.has(DIRECTORY) {
+        if !self.directory.has(ALBUMS_DIRECTORY) {
             return Ok(Vec::new());
         }
-        let directory = self.directory.child(DIRECTORY)?;
-        let read = |name: &String| serde_json::from_str(&fs::read_to_string(directory.path(name)).ok()?).ok();
+        let directory = self.directory.child(ALBUMS_DIRECTORY)?;
+        let read_album = |name: &String| serde_json::from_str(&fs::read_to_string(directory.path(name)).ok()?).ok();
         // Skip files left incomplete by a crash.
-        let mut albums: Vec<Album> = directory.names()?.iter().filter_map(read).collect();
+        let mut albums: Vec<Album> = directory.names()?.iter().filter_map(read_album).collect();
         albums.sort_by_key(|album| album.name.to_lowercase());
         Ok(albums)
     }
 
     /// Durably saves an album.
-    pub fn keep_album(&self, album: &Album) -> Result<(), SecretsError> {
-        let text = serde_json::to_string(album).expect("names and ids are JSON");
-        self.directory.child(DIRECTORY)?.write(&file_of(&album.name), &text)
+    pub fn save_album(&self, album: &Album) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(album).expect("names and ids are JSON");
+        self.directory.child(ALBUMS_DIRECTORY)?.write(&album_file_name(&album.name), &json)
     }
 
     /// Records the ID of an album's share link. The number alone is ambiguous because a cluster restored from a backup
@@ -86,16 +86,16 @@ impl Identity {
     }
 
     /// Deletes an album without affecting its images or their rights.
-    pub fn forget_album(&self, name: &str) -> Result<(), SecretsError> {
-        self.directory.child(DIRECTORY)?.remove(&file_of(name))
+    pub fn delete_album(&self, name: &str) -> Result<(), SecretsError> {
+        self.directory.child(ALBUMS_DIRECTORY)?.remove(&album_file_name(name))
     }
 }
 
 /// Hashes the album name, which may not be a valid file name.
-fn file_of(name: &str) -> String {
+fn album_file_name(name: &str) -> String {
     blake3::hash(name.as_bytes()).to_string()
 }
 
 fn link_id_file(album: &Album, number: u64) -> String {
-    format!("{}-{number}", file_of(&album.name))
+    format!("{}-{number}", album_file_name(&album.name))
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Link, Right, WrapTerms, first_link};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Link, Right, WrapTerms, genesis_link};
+use image_cloud_base::protocol::user::UnixMillis;
 use thiserror::Error;
 
 /// An image's rights and audit chain, as reported by the cluster.
@@ -17,7 +17,7 @@ pub struct ReportedImage {
     /// The rights and terms in the image's wrap.
     pub terms: WrapTerms,
     /// The current expiration time of the rights.
-    pub expires: Option<Date>,
+    pub expires: Option<UnixMillis>,
     /// Each user's current right.
     pub rights: BTreeMap<UserId, Right>,
     /// Whether leased views can currently be returned.
@@ -32,7 +32,7 @@ pub struct ReportedImage {
 
 /// An audit chain verification failure.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum AuditFault {
+pub enum AuditError {
     #[error("entry {wanted} is missing: entry {found} stands in its place")]
     LeftOut { wanted: u64, found: u64 },
     #[error("the chain has {found} entries, but the cluster speaks of {told}")]
@@ -55,45 +55,45 @@ pub enum AuditFault {
 ///
 /// # Errors
 /// Returns the first inconsistency found.
-pub fn verify(reported: &ReportedImage) -> Result<(), AuditFault> {
-    let mut replay = Replay::new(&reported.terms);
-    let mut link = first_link(reported.image, &reported.terms);
+pub fn verify(report: &ReportedImage) -> Result<(), AuditError> {
+    let mut replay = Replay::new(&report.terms);
+    let mut link = genesis_link(report.image, &report.terms);
     let mut commit = 0;
-    for (index, entry) in reported.audit.iter().enumerate() {
+    for (index, entry) in report.audit.iter().enumerate() {
         let number = index as u64 + 1;
         if entry.number != number {
-            return Err(AuditFault::LeftOut { wanted: number, found: entry.number });
+            return Err(AuditError::LeftOut { wanted: number, found: entry.number });
         }
-        if entry.link != entry.link_behind(link) {
-            return Err(AuditFault::Broken { number });
+        if entry.link != entry.compute_link(link) {
+            return Err(AuditError::Broken { number });
         }
         link = entry.link;
         if entry.commit < commit {
-            return Err(AuditFault::NotAllowed { number, why: "it stands before an earlier one in the log" });
+            return Err(AuditError::NotAllowed { number, why: "it stands before an earlier one in the log" });
         }
         commit = entry.commit;
-        let right = replay.perform(entry).map_err(|why| AuditFault::NotAllowed { number, why })?;
+        let right = replay.apply(entry).map_err(|reason| AuditError::NotAllowed { number, why: reason })?;
         if right != entry.right {
-            return Err(AuditFault::WrongRight { number });
+            return Err(AuditError::WrongRight { number });
         }
     }
-    let found = reported.audit.len() as u64;
-    if found != reported.entries {
-        return Err(AuditFault::Entries { found, told: reported.entries });
+    let entry_count = report.audit.len() as u64;
+    if entry_count != report.entries {
+        return Err(AuditError::Entries { found: entry_count, told: report.entries });
     }
-    if link != reported.link {
-        return Err(AuditFault::WrongLink);
+    if link != report.link {
+        return Err(AuditError::WrongLink);
     }
-    let broken = replay.rights.iter().chain(&reported.rights).find(|(_, right)| !right.is_conserved());
-    if let Some((user, _)) = broken {
-        return Err(AuditFault::NotConserved { user: *user });
+    let unbalanced = replay.rights.iter().chain(&report.rights).find(|(_, right)| !right.is_conserved());
+    if let Some((user, _)) = unbalanced {
+        return Err(AuditError::NotConserved { user: *user });
     }
-    let users = replay.rights.keys().chain(reported.rights.keys());
-    if let Some(user) = users.into_iter().find(|user| replay.rights.get(user) != reported.rights.get(user)) {
-        return Err(AuditFault::WrongEnd { user: Some(*user) });
+    let users = replay.rights.keys().chain(report.rights.keys());
+    if let Some(user) = users.into_iter().find(|user| replay.rights.get(user) != report.rights.get(user)) {
+        return Err(AuditError::WrongEnd { user: Some(*user) });
     }
-    if (replay.expires, replay.leases_returnable) != (reported.expires, reported.leases_returnable) {
-        return Err(AuditFault::WrongEnd { user: None });
+    if (replay.expires, replay.leases_returnable) != (report.expires, report.leases_returnable) {
+        return Err(AuditError::WrongEnd { user: None });
     }
     Ok(())
 }
@@ -102,56 +102,59 @@ pub fn verify(reported: &ReportedImage) -> Result<(), AuditFault> {
 struct Replay {
     owner: UserId,
     rights: BTreeMap<UserId, Right>,
-    expires: Option<Date>,
+    expires: Option<UnixMillis>,
     leases_returnable: bool,
-    leases: BTreeMap<(UserId, RequestId), PaidLease>,
+    leases: BTreeMap<(UserId, RequestId), ReplayedLease>,
 }
 
-/// A lease seen during replay. `out` counts the views that have not been returned.
-struct PaidLease {
-    at: Date,
-    for_ms: u64,
-    out: u64,
+/// A lease seen during replay. `outstanding` counts the views that have not been returned.
+struct ReplayedLease {
+    created_at: UnixMillis,
+    duration_ms: u64,
+    outstanding: u64,
 }
 
-type Outcome = Result<Option<Right>, &'static str>;
+type ReplayResult = Result<Option<Right>, &'static str>;
 
 impl Replay {
     fn new(terms: &WrapTerms) -> Replay {
-        let right = |views: u64| Right { granted: views, left: views, ..Right::default() };
+        let initial_right = |views: u64| Right { granted: views, left: views, ..Right::default() };
         Replay {
             owner: terms.owner,
-            rights: terms.rights.iter().map(|(user, views)| (*user, right(*views))).collect(),
+            rights: terms.rights.iter().map(|(user, views)| (*user, initial_right(*views))).collect(),
             expires: terms.expires,
             leases_returnable: terms.leases_returnable,
             leases: BTreeMap::new(),
         }
     }
 
-    fn perform(&mut self, entry: &AuditEntry) -> Outcome {
-        let by = entry.by;
-        if entry.action.is_the_owners() && by != self.owner {
+    fn apply(&mut self, entry: &AuditEntry) -> ReplayResult {
+        let actor = entry.by;
+        if entry.action.is_owner_only() && actor != self.owner {
             return Err("only the owner may do it");
         }
         let right = match entry.action {
             ImageAction::View => self.spend(entry, 1, |right| right.spent += 1)?,
             ImageAction::Lease { views, for_ms } => {
-                self.leases.insert((by, entry.id), PaidLease { at: entry.at, for_ms, out: views });
+                self.leases.insert(
+                    (actor, entry.id),
+                    ReplayedLease { created_at: entry.at, duration_ms: for_ms, outstanding: views },
+                );
                 self.spend(entry, views, |right| right.leased = right.leased.saturating_add(views))?
             }
             ImageAction::Burn => {
-                let right = self.right_of(by)?;
+                let right = self.right_mut(actor)?;
                 right.burnt += std::mem::take(&mut right.left);
                 *right
             }
-            ImageAction::Return { lease, views } => self.give_back(entry, lease, views)?,
+            ImageAction::Return { lease, views } => self.return_views(entry, lease, views)?,
             ImageAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
                 self.set_left(user, left.checked_add(views).ok_or("more views than there can be")?)?
             }
             ImageAction::SetQuota { user, left } => self.set_left(user, left)?,
             ImageAction::Revoke { user } => {
-                let right = self.right_of(user)?;
+                let right = self.right_mut(user)?;
                 right.revoked += std::mem::take(&mut right.left);
                 right.is_revoked = true;
                 *right
@@ -168,38 +171,43 @@ impl Replay {
         Ok(Some(right))
     }
 
-    fn right_of(&mut self, user: UserId) -> Result<&mut Right, &'static str> {
+    fn right_mut(&mut self, user: UserId) -> Result<&mut Right, &'static str> {
         self.rights.get_mut(&user).ok_or("the user has no right")
     }
 
-    fn spend(&mut self, entry: &AuditEntry, views: u64, take: impl FnOnce(&mut Right)) -> Result<Right, &'static str> {
+    fn spend(
+        &mut self,
+        entry: &AuditEntry,
+        views: u64,
+        charge: impl FnOnce(&mut Right),
+    ) -> Result<Right, &'static str> {
         if self.expires.is_some_and(|expires| expires <= entry.at) {
             return Err("the rights had ended");
         }
-        let right = self.right_of(entry.by)?;
+        let right = self.right_mut(entry.by)?;
         if views == 0 || views > right.left {
             return Err("not so many views were left");
         }
         right.left -= views;
-        take(right);
+        charge(right);
         Ok(*right)
     }
 
-    fn give_back(&mut self, entry: &AuditEntry, lease: RequestId, views: u64) -> Result<Right, &'static str> {
+    fn return_views(&mut self, entry: &AuditEntry, lease: RequestId, views: u64) -> Result<Right, &'static str> {
         if !self.leases_returnable {
             return Err("leases could not be given back");
         }
         let expires = self.expires;
-        let leased = self.leases.get_mut(&(entry.by, lease)).ok_or("there was no such lease")?;
-        let until = Date(leased.at.0.saturating_add(leased.for_ms));
-        if expires.map_or(until, |expires| expires.min(until)) <= entry.at {
+        let record = self.leases.get_mut(&(entry.by, lease)).ok_or("there was no such lease")?;
+        let expires_at = UnixMillis(record.created_at.0.saturating_add(record.duration_ms));
+        if expires.map_or(expires_at, |expires| expires.min(expires_at)) <= entry.at {
             return Err("the lease was over");
         }
-        if views == 0 || views > leased.out {
+        if views == 0 || views > record.outstanding {
             return Err("not so many views were leased");
         }
-        leased.out -= views;
-        let right = self.right_of(entry.by)?;
+        record.outstanding -= views;
+        let right = self.right_mut(entry.by)?;
         right.leased = right.leased.checked_sub(views).ok_or("not so many views were leased")?;
         let counter = if right.is_revoked { &mut right.revoked } else { &mut right.left };
         *counter = counter.saturating_add(views);
@@ -208,11 +216,11 @@ impl Replay {
 
     fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, &'static str> {
         let right = self.rights.entry(user).or_default();
-        let more = left.saturating_sub(right.left);
-        right.granted = right.granted.checked_add(more).ok_or("more views than there can be")?;
+        let added = left.saturating_sub(right.left);
+        right.granted = right.granted.checked_add(added).ok_or("more views than there can be")?;
         right.revoked = right.revoked.saturating_add(right.left.saturating_sub(left));
         right.left = left;
-        right.is_revoked = right.is_revoked && more == 0;
+        right.is_revoked = right.is_revoked && added == 0;
         Ok(*right)
     }
 }
@@ -234,26 +242,26 @@ mod tests {
     }
 
     /// Builds a valid chain from `actions`, one second apart.
-    fn reported(actions: &[(UserId, ImageAction)]) -> ReportedImage {
+    fn build_report(actions: &[(UserId, ImageAction)]) -> ReportedImage {
         let terms = terms();
         let mut replay = Replay::new(&terms);
-        let mut link = first_link(IMAGE, &terms);
+        let mut link = genesis_link(IMAGE, &terms);
         let mut audit = Vec::new();
-        for (index, (by, action)) in actions.iter().enumerate() {
+        for (index, (actor, action)) in actions.iter().enumerate() {
             let number = index as u64 + 1;
             let mut entry = AuditEntry {
                 number,
                 commit: 10 + number,
-                at: Date(1000 * number),
-                by: *by,
+                at: UnixMillis(1000 * number),
+                by: *actor,
                 node: NodeId(1),
                 id: RequestId([number as u8; 16]),
                 action: *action,
                 right: None,
                 link,
             };
-            entry.right = replay.perform(&entry).unwrap();
-            entry.link = entry.link_behind(link);
+            entry.right = replay.apply(&entry).unwrap();
+            entry.link = entry.compute_link(link);
             link = entry.link;
             audit.push(entry);
         }
@@ -263,7 +271,7 @@ mod tests {
     }
 
     fn long_chain() -> ReportedImage {
-        reported(&[
+        build_report(&[
             (BOB, ImageAction::View),
             (OWNER, ImageAction::Grant { user: BOB, views: 2 }),
             (BOB, ImageAction::Lease { views: 2, for_ms: 60_000 }),
@@ -271,76 +279,76 @@ mod tests {
             (BOB, ImageAction::Return { lease: RequestId([3; 16]), views: 1 }),
             (OWNER, ImageAction::SetQuota { user: CAROL, left: 5 }),
             (OWNER, ImageAction::Revoke { user: CAROL }),
-            (OWNER, ImageAction::Expire { at: Some(Date(1_000_000)) }),
+            (OWNER, ImageAction::Expire { at: Some(UnixMillis(1_000_000)) }),
             (BOB, ImageAction::View),
             (BOB, ImageAction::Burn),
         ])
     }
 
     /// Recomputes the hash chain, as an attacker who controls the ledger could.
-    fn relinked(mut reported: ReportedImage) -> ReportedImage {
-        let mut link = first_link(IMAGE, &reported.terms);
-        for entry in &mut reported.audit {
-            entry.link = entry.link_behind(link);
+    fn relink(mut report: ReportedImage) -> ReportedImage {
+        let mut link = genesis_link(IMAGE, &report.terms);
+        for entry in &mut report.audit {
+            entry.link = entry.compute_link(link);
             link = entry.link;
         }
-        reported.entries = reported.audit.len() as u64;
-        reported.link = link;
-        reported
+        report.entries = report.audit.len() as u64;
+        report.link = link;
+        report
     }
 
     #[test]
-    fn a_valid_chain_passes_and_so_does_an_empty_one() {
-        assert_eq!(verify(&reported(&[])), Ok(()));
+    fn valid_and_empty_chains_verify() {
+        assert_eq!(verify(&build_report(&[])), Ok(()));
         let long_chain = long_chain();
         assert_eq!(verify(&long_chain), Ok(()));
         assert_eq!(long_chain.rights[&BOB], Right { granted: 5, spent: 2, burnt: 2, leased: 1, ..Right::default() });
     }
 
     #[test]
-    fn altered_and_missing_entries_are_found() {
+    fn tampered_and_missing_entries_are_detected() {
         let long_chain = long_chain();
         for index in 0..long_chain.audit.len() {
-            let mut without = long_chain.clone();
-            without.audit.remove(index);
-            assert!(verify(&without).is_err(), "entry {} left out", index + 1);
+            let mut missing_entry = long_chain.clone();
+            missing_entry.audit.remove(index);
+            assert!(verify(&missing_entry).is_err(), "entry {} left out", index + 1);
             let mut altered = long_chain.clone();
             altered.audit[index].at.0 += 1;
-            assert_eq!(verify(&altered), Err(AuditFault::Broken { number: index as u64 + 1 }));
+            assert_eq!(verify(&altered), Err(AuditError::Broken { number: index as u64 + 1 }));
             let mut altered = long_chain.clone();
             altered.audit[index].by = UserId([7; 32]);
-            assert_eq!(verify(&altered), Err(AuditFault::Broken { number: index as u64 + 1 }));
+            assert_eq!(verify(&altered), Err(AuditError::Broken { number: index as u64 + 1 }));
         }
-        let mut shorter = long_chain.clone();
-        shorter.audit.pop();
-        shorter.entries -= 1;
-        assert_eq!(verify(&shorter), Err(AuditFault::WrongLink));
+        let mut truncated = long_chain.clone();
+        truncated.audit.pop();
+        truncated.entries -= 1;
+        assert_eq!(verify(&truncated), Err(AuditError::WrongLink));
         let mut other_terms = long_chain.clone();
         other_terms.terms.rights.insert(BOB, 4);
-        assert_eq!(verify(&other_terms), Err(AuditFault::Broken { number: 1 }));
+        assert_eq!(verify(&other_terms), Err(AuditError::Broken { number: 1 }));
         let mut other_expiry = long_chain;
         other_expiry.expires = None;
-        assert_eq!(verify(&other_expiry), Err(AuditFault::WrongEnd { user: None }));
+        assert_eq!(verify(&other_expiry), Err(AuditError::WrongEnd { user: None }));
     }
 
     /// An attacker who controls the ledger can compute valid hashes for entries that break the rules.
     #[test]
-    fn a_chain_with_valid_links_must_also_follow_the_rules() {
-        let mut made_up = long_chain();
-        made_up.audit[1].action = ImageAction::Grant { user: BOB, views: 3 };
-        assert_eq!(verify(&relinked(made_up)), Err(AuditFault::WrongRight { number: 2 }));
-        let mut not_the_owner = long_chain();
-        not_the_owner.audit[1].by = BOB;
-        assert!(matches!(verify(&relinked(not_the_owner)), Err(AuditFault::NotAllowed { number: 2, .. })));
-        let mut too_many = reported(&[(CAROL, ImageAction::View)]);
-        too_many.audit.push(AuditEntry { number: 2, ..too_many.audit[0].clone() });
-        assert!(matches!(verify(&relinked(too_many)), Err(AuditFault::NotAllowed { number: 2, .. })));
-        let mut lost = long_chain();
-        lost.rights.get_mut(&BOB).unwrap().left = 1;
-        assert_eq!(verify(&lost), Err(AuditFault::NotConserved { user: BOB }));
-        let mut moved = long_chain();
-        let bob = moved.rights.get_mut(&BOB).unwrap();
+    fn rule_violations_are_detected_despite_valid_hashes() {
+        let mut forged = long_chain();
+        forged.audit[1].action = ImageAction::Grant { user: BOB, views: 3 };
+        assert_eq!(verify(&relink(forged)), Err(AuditError::WrongRight { number: 2 }));
+        let mut wrong_actor = long_chain();
+        wrong_actor.audit[1].by = BOB;
+        assert!(matches!(verify(&relink(wrong_actor)), Err(AuditError::NotAllowed { number: 2, .. })));
+        let mut over_quota = build_report(&[(CAROL, ImageAction::View)]);
+        over_quota.audit.push(AuditEntry { number: 2, ..over_quota.audit[0].clone() });
+        assert!(matches!(verify(&relink(over_quota)), Err(AuditError::NotAllowed { number: 2, .. })));
+        let mut unbalanced = long_chain();
+        unbalanced.rights.get_mut(&BOB).unwrap().left = 1;
+        assert_eq!(verify(&unbalanced), Err(AuditError::NotConserved { user: BOB }));
+        let mut mismatched = long_chain();
+        let bob = mismatched.rights.get_mut(&BOB).unwrap();
         (bob.left, bob.spent) = (1, 1);
-        assert_eq!(verify(&moved), Err(AuditFault::WrongEnd { user: Some(BOB) }));
+        assert_eq!(verify(&mismatched), Err(AuditError::WrongEnd { user: Some(BOB) }));
     }
 }

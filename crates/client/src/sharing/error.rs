@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::share_links::MOST_PICTURES;
-use image_cloud_base::protocol::user::Date;
-use image_cloud_base::time::local_date;
+use image_cloud_base::protocol::share_links::MAX_IMAGES_PER_LINK;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::format_local;
 use image_cloud_base::units::format;
 use image_cloud_image::ImageError;
 use thiserror::Error;
 
 use super::output_file::SinkError;
 use crate::api::{AttemptError, ClientError};
-use crate::jobs::RequestFailed;
+use crate::jobs::JobError;
 use crate::keystore::LeaseError;
 
 #[derive(Debug, Error)]
-pub enum PeopleError {
+pub enum SharingError {
     #[error(transparent)]
     Call(#[from] ClientError),
     #[error(transparent)]
-    Job(#[from] RequestFailed),
+    Job(#[from] JobError),
     #[error(transparent)]
     Keys(#[from] SecretsError),
     #[error(transparent)]
@@ -59,9 +59,9 @@ pub enum PeopleError {
     NeedsInvitation,
     #[error(
         "the invitation for {name} ended on {}: ask for another one, which `client invite {name}` makes",
-        local_date(.until.0)
+        format_local(.until.0)
     )]
-    InvitationEnded { name: String, until: Date },
+    InvitationEnded { name: String, until: UnixMillis },
     #[error(
         "{name} has joined already, with this invitation or another one: if that was you on another computer, bring your keys from there with \
          `client keys export` and `client keys import`; otherwise ask for an invitation with another name"
@@ -76,7 +76,7 @@ pub enum PeopleError {
 
     /// The user has no right to view the image. `cover` is the path of the Access Denied image if one was saved
     /// instead, or the error from saving it.
-    #[error("{why}{}", in_words(.cover))]
+    #[error("{why}{}", format_cover_suffix(.cover))]
     Denied { why: String, cover: Result<Option<String>, SinkError> },
     #[error("the answer holds no key for this user and this image; nothing is lost: call once more")]
     NoKeyInAnswer,
@@ -88,14 +88,14 @@ pub enum PeopleError {
     NotTheOwner,
     #[error(
         "a lease of this image has no answer yet: finish it first, with --views {views} --for {}; it is not paid twice",
-        format::duration(*.time)
+        format::format_duration(*.time)
     )]
     UnfinishedLease { views: u64, time: Duration },
     #[error(
         "links need a cluster that keeps pictures: finish its upgrade with `client upgrade finish`, or set limits.kept_user_mib"
     )]
     KeepsNone,
-    #[error("a link has at most {MOST_PICTURES} pictures, not {have}: make several links")]
+    #[error("a link has at most {MAX_IMAGES_PER_LINK} pictures, not {have}: make several links")]
     LargeLink { have: usize },
     #[error("a link works for at most a year: give a shorter time with --expires")]
     LongLink,
@@ -107,7 +107,7 @@ pub enum PeopleError {
     NoClusterKey,
 }
 
-fn in_words(cover: &Result<Option<String>, SinkError>) -> String {
+fn format_cover_suffix(cover: &Result<Option<String>, SinkError>) -> String {
     match cover {
         Ok(Some(path)) => format!("; saved the Access Denied picture as {path}"),
         Ok(None) => String::new(),
@@ -115,23 +115,23 @@ fn in_words(cover: &Result<Option<String>, SinkError>) -> String {
     }
 }
 
-impl PeopleError {
+impl SharingError {
     /// Returns a short error code for metrics, like [`AttemptError::code`].
     pub fn code(&self) -> String {
         match self {
-            PeopleError::Call(error) => error.code(),
-            PeopleError::Job(error) => error.last.code(),
-            PeopleError::Denied { .. } => "denied".to_owned(),
-            PeopleError::NoKeyInAnswer => "no_key".to_owned(),
+            SharingError::Call(error) => error.code(),
+            SharingError::Job(error) => error.last.code(),
+            SharingError::Denied { .. } => "denied".to_owned(),
+            SharingError::NoKeyInAnswer => "no_key".to_owned(),
             _ => "client".to_owned(),
         }
     }
 
     /// Returns the problem code if a node rejected the request.
-    pub fn refusal(&self) -> Option<ProblemCode> {
+    pub fn problem_code(&self) -> Option<ProblemCode> {
         match self {
-            PeopleError::Call(error) => error.refusal(),
-            PeopleError::Job(RequestFailed { last: AttemptError::Refused(problem), .. }) => Some(problem.code),
+            SharingError::Call(error) => error.problem_code(),
+            SharingError::Job(JobError { last: AttemptError::Refused(problem), .. }) => Some(problem.code),
             _ => None,
         }
     }

@@ -4,72 +4,73 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::rights::ImageAction;
-use image_cloud_base::protocol::sharing::RightsAnswer;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::sharing::RightsResponse;
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 
-use super::{PeopleError, Person, SealedFile};
-use crate::api::{ClientError, fresh_id};
+use super::{SealedFile, SharingError, UserSession};
+use crate::api::{ClientError, new_request_id};
 use crate::keystore::{JournalEntry, Lease, LeaseStore};
 
 /// The result of a lease that has been stored locally.
-pub struct Leased {
+pub struct LeaseOutcome {
     /// When the lease expires.
-    pub until: Date,
+    pub until: UnixMillis,
     /// The cluster's response.
-    pub answer: RightsAnswer,
+    pub answer: RightsResponse,
 }
 
-impl Person {
+impl UserSession {
     /// Leases views of an image. A pending lease request for the image is resumed instead, so that it is not charged
     /// twice.
     ///
     /// # Errors
-    /// Returns [`PeopleError::UnfinishedLease`] if the pending request has a different view count or duration.
-    pub async fn lease(&self, file: &SealedFile, views: u64, time: Duration) -> Result<Leased, PeopleError> {
+    /// Returns [`SharingError::UnfinishedLease`] if the pending request has a different view count or duration.
+    pub async fn lease(&self, file: &SealedFile, views: u64, duration: Duration) -> Result<LeaseOutcome, SharingError> {
         // Open the store first, to avoid paying for a lease that cannot be saved.
-        let store = LeaseStore::of(&self.identity)?;
-        let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let store = LeaseStore::open(&self.identity)?;
+        let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let action = ImageAction::Lease { views, for_ms };
-        let entry = JournalEntry::take(&self.identity, file.image, action, fresh_id())?;
+        let entry = JournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
         if let ImageAction::Lease { views, for_ms } = entry.action
             && entry.action != action
         {
-            return Err(PeopleError::UnfinishedLease { views, time: Duration::from_millis(for_ms) });
+            return Err(SharingError::UnfinishedLease { views, time: Duration::from_millis(for_ms) });
         }
-        let answer = match self.cluster.act(self.signer(), entry.id, &file.request(action)).await {
-            Ok(answer) => answer,
+        let response = match self.cluster.apply_rights_action(self.signer(), entry.id, &file.request(action)).await {
+            Ok(response) => response,
             Err(error) => {
-                if is_final(&error) {
+                if is_definitive_rejection(&error) {
                     entry.close()?;
                 }
                 return Err(error.into());
             }
         };
-        let released = file.released(self.signer(), self.identity.secrets(), entry.id, &answer);
-        let released = released.ok_or(PeopleError::NoKeyInAnswer)?;
-        let until = answer.until.unwrap_or_else(|| Date(unix_millis().saturating_add(for_ms)));
-        store.add(file.image, released, Lease { id: entry.id, views, left: views, until, returning: None })?;
+        let view_key = file.unseal_view_key(self.signer(), self.identity.secrets(), entry.id, &response);
+        let view_key = view_key.ok_or(SharingError::NoKeyInAnswer)?;
+        let until = response.until.unwrap_or_else(|| UnixMillis(unix_millis().saturating_add(for_ms)));
+        store.add(file.image, view_key, Lease { id: entry.id, views, left: views, until, returning: None })?;
         entry.close()?;
-        Ok(Leased { until, answer })
+        Ok(LeaseOutcome { until, answer: response })
     }
 
     /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,
     /// with its original view count.
-    pub async fn give_back(&self, file: &SealedFile, views: u64) -> Result<(u64, RightsAnswer), PeopleError> {
-        let store = LeaseStore::of(&self.identity)?;
+    pub async fn return_views(&self, file: &SealedFile, views: u64) -> Result<(u64, RightsResponse), SharingError> {
+        let store = LeaseStore::open(&self.identity)?;
         // Remove the views locally before the cluster credits them, to prevent double spending.
-        let (lease, id, returned) = store.begin_return(file.image, views, Date(unix_millis()), fresh_id())?;
+        let (lease, id, returned) =
+            store.begin_return(file.image, views, UnixMillis(unix_millis()), new_request_id())?;
         let action = ImageAction::Return { lease: lease.id, views: returned };
-        match self.cluster.act(self.signer(), id, &file.request(action)).await {
-            Ok(answer) => {
-                store.end_return(file.image, id, true)?;
-                Ok((returned, answer))
+        match self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await {
+            Ok(response) => {
+                store.finish_return(file.image, id, true)?;
+                Ok((returned, response))
             }
             Err(error) => {
                 // Only a conflict proves that no earlier attempt returned the views.
-                if error.refusal() == Some(ProblemCode::Conflict) {
-                    store.end_return(file.image, id, false)?;
+                if error.problem_code() == Some(ProblemCode::Conflict) {
+                    store.finish_return(file.image, id, false)?;
                 }
                 Err(error.into())
             }
@@ -78,7 +79,7 @@ impl Person {
 }
 
 /// Whether the ledger rejected the request, as opposed to a node that may be lagging or missing a key.
-fn is_final(error: &ClientError) -> bool {
+fn is_definitive_rejection(error: &ClientError) -> bool {
     use ProblemCode::{BadRequest, Conflict, Denied, NotFound};
-    matches!(error.refusal(), Some(BadRequest | Conflict | Denied | NotFound))
+    matches!(error.problem_code(), Some(BadRequest | Conflict | Denied | NotFound))
 }

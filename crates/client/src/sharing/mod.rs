@@ -1,8 +1,8 @@
 //! User operations on images: register, seal, view, grant and lease. Keys are stored locally, and every request is
 //! signed.
 //!
-//! A [`Person`] is a user whose keys are on this machine. Code that has only a [`Signer`], such as the demo's
-//! recipients, uses [`lock`], [`ask`] and the methods of [`Cluster`].
+//! A [`UserSession`] is a user whose keys are on this machine. Code that has only a [`Signer`], such as the demo's
+//! recipients, uses [`seal_on_node`], [`request_view`] and the methods of [`Cluster`].
 //!
 //! # Life cycle of a view
 //!
@@ -57,28 +57,30 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use error::PeopleError;
-pub use inbox::{KeptCopy, ReadLetter};
-pub use lease::Leased;
-pub use preview::{Glimpse, glimpse_begins};
-pub use registration::{Newcomer, join, may_register, register};
-pub use seal::{Sharing, lock};
+pub use error::SharingError;
+pub use inbox::{DecryptedInboxItem, UploadedBlob};
+pub use lease::LeaseOutcome;
+pub use preview::{PreviewMetadata, metadata_offset};
+pub use registration::{RegistrationOptions, check_registration, join, register};
+pub use seal::{ShareOptions, seal_on_node};
 pub use sealed_file::SealedFile;
-pub use share_links::{LONGEST_NAME, LinkTo, MadeLink, OwnLink, SentCopy};
-pub use view::{Opened, Output, Prepared, ViewAnswer, Viewed, ViewedOffline, ask, view_offline};
+pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, Rendition, ShareLinkOptions};
+pub use view::{
+    OpenedImage, PreparedView, SavedOfflineView, SavedView, ViewOutcome, ViewOutput, request_view, view_offline,
+};
 
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::rights::ImageAction;
-use image_cloud_base::protocol::sharing::{ClusterIdentity, RightsAnswer};
-use image_cloud_base::protocol::user::{User, UserKeys, reader};
+use image_cloud_base::protocol::sharing::{ClusterIdentity, RightsResponse};
+use image_cloud_base::protocol::user::{User, UserKeys, resolve_recipient};
 
-use crate::api::{ClientError, Cluster, Signer, fresh_id};
-use crate::keystore::{AskPassphrase, Identity, KeyStore};
+use crate::api::{ClientError, Cluster, Signer, new_request_id};
+use crate::keystore::{Identity, KeyStore, PassphrasePrompt};
 use audit::ReportedImage;
 
 /// A cluster connection authenticated with a user's local keys.
-pub struct Person {
+pub struct UserSession {
     pub cluster: Cluster,
     /// The cluster's ID, public key and capabilities.
     pub about: ClusterIdentity,
@@ -86,35 +88,35 @@ pub struct Person {
     pub identity: Identity,
 }
 
-impl Person {
+impl UserSession {
     /// Opens a session with the keys of `user`. If `user` is `None`, exactly one user must have local keys for this
     /// cluster.
     pub async fn open(
         cluster: Cluster,
-        about: ClusterIdentity,
+        cluster_identity: ClusterIdentity,
         store: &KeyStore,
         user: Option<&str>,
-        ask: AskPassphrase<'_>,
-    ) -> Result<Person, PeopleError> {
-        let identity = keys_of(store, about.cluster_id, user, ask)?;
-        let mut person = Person { cluster, about, identity };
+        prompt: PassphrasePrompt<'_>,
+    ) -> Result<UserSession, SharingError> {
+        let identity = load_identity(store, cluster_identity.cluster_id, user, prompt)?;
+        let mut session = UserSession { cluster, about: cluster_identity, identity };
         // A process may have crashed during a key rotation. Finish the rotation if the cluster has the new keys.
-        if person.has_rotated().await? {
-            person.identity.finish_rotation()?;
+        if session.has_rotated().await? {
+            session.identity.finish_rotation()?;
         }
-        person.go_back_with_the_cluster().await?;
-        Ok(person)
+        session.revert_keys_if_restored().await?;
+        Ok(session)
     }
 
     /// Falls back to replaced keys if the cluster was restored from a backup that predates the current ones.
-    async fn go_back_with_the_cluster(&mut self) -> Result<(), PeopleError> {
-        if !self.identity.has_replaced() || self.is_known(self.signer()).await? {
+    async fn revert_keys_if_restored(&mut self) -> Result<(), SharingError> {
+        if !self.identity.has_replaced() || self.is_registered_key(self.signer()).await? {
             return Ok(());
         }
         for secret in self.identity.replaced().to_vec() {
             let signer = Signer::new(self.about.cluster_id, self.identity.user(), secret.clone());
-            if self.is_known(&signer).await? {
-                self.identity.go_back_to(secret);
+            if self.is_registered_key(&signer).await? {
+                self.identity.revert_to(secret);
                 break;
             }
         }
@@ -122,10 +124,10 @@ impl Person {
     }
 
     /// Whether the signer's keys are the ones registered for the user.
-    async fn is_known(&self, signer: &Signer) -> Result<bool, PeopleError> {
-        match self.cluster.user(Some(signer), fresh_id(), &signer.user.to_string()).await {
-            Ok(known) => Ok(known.is_some_and(|known| known.keys == signer.keys())),
-            Err(error) if error.refusal() == Some(ProblemCode::SignatureRefused) => Ok(false),
+    async fn is_registered_key(&self, signer: &Signer) -> Result<bool, SharingError> {
+        match self.cluster.user(Some(signer), new_request_id(), &signer.user.to_string()).await {
+            Ok(user) => Ok(user.is_some_and(|user| user.keys == signer.keys())),
+            Err(error) if error.problem_code() == Some(ProblemCode::SignatureRefused) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -137,97 +139,97 @@ impl Person {
     /// Resolves a name or ID to a user ID. An ID is returned without contacting the cluster.
     ///
     /// # Errors
-    /// Returns [`PeopleError::NoSuchUser`] if the name is unknown.
-    pub async fn user(&self, name_or_id: &str) -> Result<UserId, PeopleError> {
+    /// Returns [`SharingError::NoSuchUser`] if the name is unknown.
+    pub async fn resolve_user(&self, name_or_id: &str) -> Result<UserId, SharingError> {
         if let Ok(user) = name_or_id.parse() {
             return Ok(user);
         }
-        let no_such_user = || PeopleError::NoSuchUser { name: name_or_id.to_owned() };
-        self.find(name_or_id).await?.map(|user| user.id).ok_or_else(no_such_user)
+        let no_such_user = || SharingError::NoSuchUser { name: name_or_id.to_owned() };
+        self.find_user(name_or_id).await?.map(|user| user.id).ok_or_else(no_such_user)
     }
 
-    /// Like [`user`](Self::user), but also rejects the name of an expelled user.
+    /// Like [`resolve_user`](Self::resolve_user), but also rejects the name of an expelled user.
     ///
     /// # Errors
-    /// Returns [`PeopleError::NoReader`] if the user is unknown or expelled.
-    pub async fn reader(&self, name_or_id: &str) -> Result<UserId, PeopleError> {
+    /// Returns [`SharingError::NoReader`] if the user is unknown or expelled.
+    pub async fn resolve_recipient(&self, name_or_id: &str) -> Result<UserId, SharingError> {
         if let Ok(user) = name_or_id.parse() {
             return Ok(user);
         }
-        let found = self.find(name_or_id).await?;
-        reader(name_or_id, found).map(|user| user.id).map_err(PeopleError::NoReader)
+        let record = self.find_user(name_or_id).await?;
+        resolve_recipient(name_or_id, record).map(|user| user.id).map_err(SharingError::NoReader)
     }
 
     /// Fetches a user's record, including the current keys, by name or ID.
     ///
     /// # Errors
-    /// Returns [`PeopleError::NoSuchUser`] if the user is unknown.
-    pub async fn known(&self, name_or_id: &str) -> Result<User, PeopleError> {
-        self.find(name_or_id).await?.ok_or_else(|| PeopleError::NoSuchUser { name: name_or_id.to_owned() })
+    /// Returns [`SharingError::NoSuchUser`] if the user is unknown.
+    pub async fn get_user(&self, name_or_id: &str) -> Result<User, SharingError> {
+        self.find_user(name_or_id).await?.ok_or_else(|| SharingError::NoSuchUser { name: name_or_id.to_owned() })
     }
 
-    async fn find(&self, name_or_id: &str) -> Result<Option<User>, PeopleError> {
-        Ok(self.cluster.user(Some(self.signer()), fresh_id(), name_or_id).await?)
+    async fn find_user(&self, name_or_id: &str) -> Result<Option<User>, SharingError> {
+        Ok(self.cluster.user(Some(self.signer()), new_request_id(), name_or_id).await?)
     }
 
     /// Resolves recipients to a map from user ID to view quota.
     ///
     /// # Errors
-    /// Returns [`PeopleError::NoReader`] for an invalid recipient and [`PeopleError::NamedTwice`] for a duplicate.
-    pub async fn readers(&self, to: &[(String, u64)]) -> Result<BTreeMap<UserId, u64>, PeopleError> {
-        let mut readers = BTreeMap::new();
-        for (name, views) in to {
-            if readers.insert(self.reader(name).await?, *views).is_some() {
-                return Err(PeopleError::NamedTwice { name: name.clone() });
+    /// Returns [`SharingError::NoReader`] for an invalid recipient and [`SharingError::NamedTwice`] for a duplicate.
+    pub async fn resolve_recipients(&self, quotas: &[(String, u64)]) -> Result<BTreeMap<UserId, u64>, SharingError> {
+        let mut recipients = BTreeMap::new();
+        for (name, views) in quotas {
+            if recipients.insert(self.resolve_recipient(name).await?, *views).is_some() {
+                return Err(SharingError::NamedTwice { name: name.clone() });
             }
         }
-        Ok(readers)
+        Ok(recipients)
     }
 
     /// Looks up display names for `users`, skipping unknown IDs.
-    pub async fn names(&self, users: impl IntoIterator<Item = UserId>) -> Result<Names, PeopleError> {
+    pub async fn names(&self, users: impl IntoIterator<Item = UserId>) -> Result<UserNames, SharingError> {
         let mut names = BTreeMap::new();
         let mut unknown = BTreeSet::new();
         for user in users.into_iter().collect::<BTreeSet<_>>() {
-            match self.find(&user.to_string()).await? {
-                Some(found) => _ = names.insert(user, found.name),
+            match self.find_user(&user.to_string()).await? {
+                Some(record) => _ = names.insert(user, record.name),
                 None => _ = unknown.insert(user),
             }
         }
         // Share links appear in rights like users do. Expired links are recorded only in the local catalog.
         if !unknown.is_empty() {
-            let links = self.identity.pictures()?.into_iter().filter_map(|kept| kept.link);
+            let links = self.identity.catalog_entries()?.into_iter().filter_map(|entry| entry.link);
             let links = links.filter(|(id, _)| unknown.contains(id));
             names.extend(links);
             unknown.retain(|id| !names.contains_key(id));
         }
         if !unknown.is_empty() && self.about.keeps_pictures {
-            let links = self.links().await?.into_iter().filter(|link| unknown.contains(&link.id));
+            let links = self.share_links().await?.into_iter().filter(|link| unknown.contains(&link.id));
             names.extend(links.filter_map(|link| Some((link.id, link.name?))));
         }
-        Ok(Names(names))
+        Ok(UserNames(names))
     }
 
     /// Applies an action to an image's rights.
     ///
     /// # Errors
-    /// See [`Cluster::act`].
+    /// See [`Cluster::apply_rights_action`].
     pub async fn act(
         &self,
         file: &SealedFile,
         action: ImageAction,
         id: RequestId,
-    ) -> Result<RightsAnswer, ClientError> {
-        self.cluster.act(self.signer(), id, &file.request(action)).await
+    ) -> Result<RightsResponse, ClientError> {
+        self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await
     }
 
     /// Sets each recipient's remaining views of a sealed image. Idempotent.
     ///
     /// # Errors
     /// See [`act`](Self::act).
-    pub async fn allow(&self, file: &SealedFile, readers: &BTreeMap<UserId, u64>) -> Result<(), ClientError> {
-        for (user, views) in readers {
-            self.act(file, ImageAction::SetQuota { user: *user, left: *views }, fresh_id()).await?;
+    pub async fn set_quotas(&self, file: &SealedFile, recipients: &BTreeMap<UserId, u64>) -> Result<(), ClientError> {
+        for (user, views) in recipients {
+            self.act(file, ImageAction::SetQuota { user: *user, left: *views }, new_request_id()).await?;
         }
         Ok(())
     }
@@ -235,15 +237,15 @@ impl Person {
     /// Fetches an image's rights and full audit chain.
     ///
     /// # Errors
-    /// Returns [`PeopleError::NotTheOwner`] if the user does not own the image.
-    pub async fn told(&self, file: &SealedFile) -> Result<ReportedImage, PeopleError> {
-        self.cluster.told(self.signer(), file).await?.ok_or(PeopleError::NotTheOwner)
+    /// Returns [`SharingError::NotTheOwner`] if the user does not own the image.
+    pub async fn audit_report(&self, file: &SealedFile) -> Result<ReportedImage, SharingError> {
+        self.cluster.audit_report(self.signer(), file).await?.ok_or(SharingError::NotTheOwner)
     }
 
     /// Rotates the user's keys, both in the cluster and locally.
-    pub async fn rotate_keys(&mut self) -> Result<UserKeys, PeopleError> {
-        let to = self.identity.prepare_rotation()?;
-        if let Err(error) = self.cluster.rotate_keys(self.signer(), fresh_id(), to).await {
+    pub async fn rotate_keys(&mut self) -> Result<UserKeys, SharingError> {
+        let new_keys = self.identity.prepare_rotation()?;
+        if let Err(error) = self.cluster.rotate_keys(self.signer(), new_request_id(), new_keys).await {
             // If an earlier attempt succeeded but its response was lost, the retry is rejected because it is signed
             // with the old keys.
             if !self.has_rotated().await? {
@@ -251,13 +253,13 @@ impl Person {
             }
         }
         self.identity.finish_rotation()?;
-        Ok(to)
+        Ok(new_keys)
     }
 
     /// Whether the cluster already has the new keys of a pending rotation.
-    async fn has_rotated(&self) -> Result<bool, PeopleError> {
+    async fn has_rotated(&self) -> Result<bool, SharingError> {
         match self.identity.next_signer() {
-            Some(next) => self.is_known(&next).await,
+            Some(next) => self.is_registered_key(&next).await,
             None => Ok(false),
         }
     }
@@ -267,30 +269,30 @@ impl Person {
 ///
 /// # Errors
 /// Fails if the keys are missing, ambiguous or unreadable.
-pub fn keys_of(
+pub fn load_identity(
     store: &KeyStore,
     cluster: ClusterId,
     user: Option<&str>,
-    ask: AskPassphrase<'_>,
-) -> Result<Identity, PeopleError> {
+    prompt: PassphrasePrompt<'_>,
+) -> Result<Identity, SharingError> {
     let mut names = store.names(cluster)?;
     let name = match user {
         Some(user) => {
-            let found = names.into_iter().find(|name| name.to_lowercase() == user.to_lowercase());
-            found.ok_or_else(|| PeopleError::NoKeysOf { name: user.to_owned() })?
+            let matching = names.into_iter().find(|name| name.to_lowercase() == user.to_lowercase());
+            matching.ok_or_else(|| SharingError::NoKeysOf { name: user.to_owned() })?
         }
-        None if names.len() > 1 => return Err(PeopleError::KeysOfSeveral { names }),
-        None => names.pop().ok_or(PeopleError::NoKeys)?,
+        None if names.len() > 1 => return Err(SharingError::KeysOfSeveral { names }),
+        None => names.pop().ok_or(SharingError::NoKeys)?,
     };
-    Ok(store.load(cluster, &name, ask)?)
+    Ok(store.load(cluster, &name, prompt)?)
 }
 
 /// Display names by user ID.
-pub struct Names(BTreeMap<UserId, String>);
+pub struct UserNames(BTreeMap<UserId, String>);
 
-impl Names {
+impl UserNames {
     /// Returns the user's name, or the ID if the name is unknown.
-    pub fn of(&self, user: UserId) -> String {
+    pub fn display_name(&self, user: UserId) -> String {
         self.0.get(&user).cloned().unwrap_or_else(|| user.to_string())
     }
 }

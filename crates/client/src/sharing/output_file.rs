@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::fs::sync_name;
+use image_cloud_base::fs::sync_parent_directory;
 use thiserror::Error;
 
 /// An error from writing to a destination.
@@ -42,16 +42,16 @@ pub enum Sink {
 
 /// The permissions of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
+enum FileAccess {
     /// Default permissions (umask), or those of the file being replaced.
-    Usual,
+    Umask,
     /// Owner only.
     Private,
 }
 
 /// Whether to overwrite existing files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Existing {
+pub enum OverwritePolicy {
     /// Leave the existing file untouched.
     Refuse,
     /// Overwrite the existing file.
@@ -60,34 +60,38 @@ pub enum Existing {
 
 impl Sink {
     /// Validates the destination before any work is done.
-    pub fn check(path: &Path, existing: Existing) -> Result<Sink, SinkError> {
+    pub fn check(path: &Path, overwrite: OverwritePolicy) -> Result<Sink, SinkError> {
         if ["-", "/dev/stdout"].iter().any(|stdout| path == Path::new(stdout)) {
             return Ok(Sink::Stdout);
         }
         // `metadata` follows symlinks, so this is the target's file type.
-        match fs::metadata(path).map(|there| there.file_type()) {
-            Ok(kind) if kind.is_dir() => {
+        match fs::metadata(path).map(|metadata| metadata.file_type()) {
+            Ok(file_type) if file_type.is_dir() => {
                 return Err(SinkError::Directory { path: path.to_owned() });
             }
-            Err(error) if error.kind() == ErrorKind::NotFound && !lies_in_a_directory(path) => {
-                return Err(cannot_write(path)(error));
+            Err(error) if error.kind() == ErrorKind::NotFound && !has_parent_directory(path) => {
+                return Err(write_error(path)(error));
             }
             // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it
-            // requires `Existing::Replace`.
-            Ok(kind) if kind.is_fifo() || kind.is_char_device() => return Ok(Sink::Stream(path.to_owned())),
-            Ok(kind) if !kind.is_file() && existing == Existing::Replace => return Ok(Sink::Stream(path.to_owned())),
+            // requires `OverwritePolicy::Replace`.
+            Ok(file_type) if file_type.is_fifo() || file_type.is_char_device() => {
+                return Ok(Sink::Stream(path.to_owned()));
+            }
+            Ok(file_type) if !file_type.is_file() && overwrite == OverwritePolicy::Replace => {
+                return Ok(Sink::Stream(path.to_owned()));
+            }
             _ => {}
         }
-        match existing {
-            Existing::Replace => Ok(Sink::Replace(path.to_owned())),
-            Existing::Refuse if path.symlink_metadata().is_ok() => Err(exists(path)),
-            Existing::Refuse => Ok(Sink::New(path.to_owned())),
+        match overwrite {
+            OverwritePolicy::Replace => Ok(Sink::Replace(path.to_owned())),
+            OverwritePolicy::Refuse if path.symlink_metadata().is_ok() => Err(exists_error(path)),
+            OverwritePolicy::Refuse => Ok(Sink::New(path.to_owned())),
         }
     }
 
     /// Like [`check`](Self::check), but rejects a terminal. Use it for binary output such as images.
-    pub fn check_picture(path: &Path, existing: Existing) -> Result<Sink, SinkError> {
-        let sink = Sink::check(path, existing)?;
+    pub fn check_binary(path: &Path, overwrite: OverwritePolicy) -> Result<Sink, SinkError> {
+        let sink = Sink::check(path, overwrite)?;
         if sink == Sink::Stdout && io::stdout().is_terminal() {
             return Err(SinkError::Terminal);
         }
@@ -95,32 +99,32 @@ impl Sink {
     }
 
     /// Creates a sink for a default file name, which gets a numeric suffix if it is taken and overwriting is off.
-    pub fn by_default(path: PathBuf, existing: Existing) -> Sink {
-        match existing {
-            Existing::Refuse => Sink::Numbered(path),
-            Existing::Replace => Sink::Replace(path),
+    pub fn for_default_name(path: PathBuf, overwrite: OverwritePolicy) -> Sink {
+        match overwrite {
+            OverwritePolicy::Refuse => Sink::Numbered(path),
+            OverwritePolicy::Replace => Sink::Replace(path),
         }
     }
 
     /// Opens the destination. Call this before costly work, such as spending a view.
-    pub fn open(&self) -> Result<Draft, SinkError> {
-        self.open_for(Access::Usual)
+    pub fn open(&self) -> Result<PendingOutput, SinkError> {
+        self.open_with_access(FileAccess::Umask)
     }
 
     /// Like [`open`](Self::open), but the file is readable only by its owner.
-    pub fn open_private(&self) -> Result<Draft, SinkError> {
-        self.open_for(Access::Private)
+    pub fn open_private(&self) -> Result<PendingOutput, SinkError> {
+        self.open_with_access(FileAccess::Private)
     }
 
-    fn open_for(&self, access: Access) -> Result<Draft, SinkError> {
+    fn open_with_access(&self, access: FileAccess) -> Result<PendingOutput, SinkError> {
         match self {
-            Sink::Stdout => Ok(Draft::Stdout),
+            Sink::Stdout => Ok(PendingOutput::Stdout),
             Sink::Stream(path) => {
-                let file = OpenOptions::new().write(true).open(path).map_err(cannot_write(path))?;
-                Ok(Draft::Stream(file))
+                let file = OpenOptions::new().write(true).open(path).map_err(write_error(path))?;
+                Ok(PendingOutput::Stream(file))
             }
-            Sink::New(path) | Sink::Numbered(path) => Ok(Draft::File(Temporary::beside(path, access)?)),
-            Sink::Replace(path) => Ok(Draft::File(Temporary::beside(&behind_links(path), access)?)),
+            Sink::New(path) | Sink::Numbered(path) => Ok(PendingOutput::File(TempFile::create_next_to(path, access)?)),
+            Sink::Replace(path) => Ok(PendingOutput::File(TempFile::create_next_to(&resolve_symlinks(path), access)?)),
         }
     }
 
@@ -131,7 +135,7 @@ impl Sink {
 
     /// Deletes a newly created file. A file that replaced another is left in place, since the old contents cannot be
     /// restored.
-    pub fn take_back(&self) {
+    pub fn roll_back(&self) {
         if let Sink::New(path) = self {
             // Best effort: the caller is already reporting another error.
             let _ = fs::remove_file(path);
@@ -158,33 +162,33 @@ impl Sink {
 }
 
 /// An open destination that has not been completely written yet.
-pub enum Draft {
+pub enum PendingOutput {
     /// Standard output.
     Stdout,
     /// A pipe or a device.
     Stream(File),
     /// A temporary file that is renamed on completion.
-    File(Temporary),
+    File(TempFile),
 }
 
 /// A temporary file in the destination directory, deleted on drop unless it was published.
-pub struct Temporary {
+pub struct TempFile {
     path: PathBuf,
     file: File,
-    access: Access,
+    access: FileAccess,
 }
 
-impl Draft {
+impl PendingOutput {
     /// Appends a chunk of streamed output. Call [`publish`](Self::publish) to finish.
-    pub fn add(&mut self, bytes: &[u8], sink: &Sink) -> Result<(), SinkError> {
-        let written = match self {
-            Draft::Stdout => {
+    pub fn write_chunk(&mut self, bytes: &[u8], sink: &Sink) -> Result<(), SinkError> {
+        let result = match self {
+            PendingOutput::Stdout => {
                 let mut stdout = io::stdout().lock();
                 stdout.write_all(bytes).and_then(|()| stdout.flush())
             }
-            Draft::Stream(file) | Draft::File(Temporary { file, .. }) => file.write_all(bytes),
+            PendingOutput::Stream(file) | PendingOutput::File(TempFile { file, .. }) => file.write_all(bytes),
         };
-        written.map_err(closed_or_cannot_write(Path::new(&sink.name())))
+        result.map_err(pipe_or_write_error(Path::new(&sink.name())))
     }
 
     /// Writes the remaining bytes and moves the file to its final name. Both steps are fsynced.
@@ -194,62 +198,62 @@ impl Draft {
 
     fn finish(self, bytes: &[u8], sink: &Sink, is_durable: bool) -> Result<Sink, SinkError> {
         match (self, sink) {
-            (Draft::File(temporary), Sink::New(path) | Sink::Numbered(path) | Sink::Replace(path)) => {
-                temporary.finish(bytes, sink, path, is_durable)
+            (PendingOutput::File(temp_file), Sink::New(path) | Sink::Numbered(path) | Sink::Replace(path)) => {
+                temp_file.finish(bytes, sink, path, is_durable)
             }
             // The destination changed from a file to a pipe after it was opened.
-            (Draft::File(_), Sink::Stdout | Sink::Stream(_)) => sink.write(bytes),
-            (mut draft, _) => draft.add(bytes, sink).map(|()| sink.clone()),
+            (PendingOutput::File(_), Sink::Stdout | Sink::Stream(_)) => sink.write(bytes),
+            (mut output, _) => output.write_chunk(bytes, sink).map(|()| sink.clone()),
         }
     }
 }
 
-impl Temporary {
-    fn beside(path: &Path, access: Access) -> Result<Temporary, SinkError> {
+impl TempFile {
+    fn create_next_to(path: &Path, access: FileAccess) -> Result<TempFile, SinkError> {
         // The name is random because a killed process leaves its file behind. It omits the final name, which may
         // already be at the length limit.
-        let temporary = path.with_file_name(format!(".image-cloud-{:016x}.part", rand::random::<u64>()));
-        let mode = if access == Access::Private { 0o600 } else { 0o666 };
-        let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temporary);
-        Ok(Temporary { path: temporary, file: file.map_err(cannot_write(path))?, access })
+        let temp_path = path.with_file_name(format!(".image-cloud-{:016x}.part", rand::random::<u64>()));
+        let mode = if access == FileAccess::Private { 0o600 } else { 0o666 };
+        let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temp_path);
+        Ok(TempFile { path: temp_path, file: file.map_err(write_error(path))?, access })
     }
 
-    fn finish(mut self, bytes: &[u8], sink: &Sink, named: &Path, is_durable: bool) -> Result<Sink, SinkError> {
-        let real = if let Sink::Replace(_) = sink { behind_links(named) } else { named.to_owned() };
-        if real.parent() != self.path.parent() {
+    fn finish(mut self, bytes: &[u8], sink: &Sink, requested: &Path, is_durable: bool) -> Result<Sink, SinkError> {
+        let target = if let Sink::Replace(_) = sink { resolve_symlinks(requested) } else { requested.to_owned() };
+        if target.parent() != self.path.parent() {
             // The default name is a symlink into another directory, so copy the partial contents to a temporary file
             // there.
-            let mut elsewhere = Temporary::beside(&real, self.access)?;
-            let copied = File::open(&self.path).and_then(|mut begun| io::copy(&mut begun, &mut elsewhere.file));
-            copied.map_err(cannot_write(named))?;
-            self = elsewhere;
+            let mut relocated = TempFile::create_next_to(&target, self.access)?;
+            let result = File::open(&self.path).and_then(|mut partial| io::copy(&mut partial, &mut relocated.file));
+            result.map_err(write_error(requested))?;
+            self = relocated;
         }
-        let mut finish = || {
-            if let (Sink::Replace(_), Access::Usual, Ok(there)) = (sink, self.access, fs::metadata(&real)) {
-                copy_access(&self.file, &there)?;
+        let mut commit = || {
+            if let (Sink::Replace(_), FileAccess::Umask, Ok(metadata)) = (sink, self.access, fs::metadata(&target)) {
+                copy_permissions(&self.file, &metadata)?;
             }
             self.file.write_all(bytes)?;
             if is_durable {
                 self.file.sync_all()?;
             }
-            let place = match sink {
-                Sink::Replace(_) => fs::rename(&self.path, &real).map(|()| sink.clone())?,
-                Sink::Numbered(_) => Sink::New(take_next_name(&self.path, &real)?),
-                _ => take_free_name(&self.path, &real).map(|()| sink.clone())?,
+            let destination = match sink {
+                Sink::Replace(_) => fs::rename(&self.path, &target).map(|()| sink.clone())?,
+                Sink::Numbered(_) => Sink::New(claim_numbered_name(&self.path, &target)?),
+                _ => claim_name(&self.path, &target).map(|()| sink.clone())?,
             };
             if is_durable {
-                sync_name(&real)?;
+                sync_parent_directory(&target)?;
             }
-            Ok(place)
+            Ok(destination)
         };
-        finish().map_err(|error: io::Error| match error.kind() {
-            ErrorKind::AlreadyExists => exists(named),
-            _ => cannot_write(named)(error),
+        commit().map_err(|error: io::Error| match error.kind() {
+            ErrorKind::AlreadyExists => exists_error(requested),
+            _ => write_error(requested)(error),
         })
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // After a rename there is nothing to remove.
         let _ = fs::remove_file(&self.path);
@@ -260,28 +264,28 @@ impl Drop for Temporary {
 ///
 /// # Errors
 /// On failure, the file keeps its old name.
-pub fn name_finished(file: &Path, wanted: &Path) -> Result<PathBuf, SinkError> {
-    let name = take_next_name(file, wanted).map_err(cannot_write(wanted))?;
+pub fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, SinkError> {
+    let name = claim_numbered_name(file, target).map_err(write_error(target))?;
     // After a rename there is nothing to remove.
     let _ = fs::remove_file(file);
     Ok(name)
 }
 
 /// Gives the file the first unused numbered name.
-fn take_next_name(file: &Path, wanted: &Path) -> io::Result<PathBuf> {
+fn claim_numbered_name(file: &Path, target: &Path) -> io::Result<PathBuf> {
     let mut number = 1;
     loop {
-        let name = numbered(wanted, number);
-        match take_free_name(file, &name) {
+        let name = numbered_path(target, number);
+        match claim_name(file, &name) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-            taken => return taken.map(|()| name),
+            result => return result.map(|()| name),
         }
     }
 }
 
 /// Gives the file a new name without overwriting an existing file, even one created concurrently. The old name may
 /// remain as a hard link.
-fn take_free_name(file: &Path, name: &Path) -> io::Result<()> {
+fn claim_name(file: &Path, name: &Path) -> io::Result<()> {
     match fs::hard_link(file, name) {
         Ok(()) => return Ok(()),
         // On file systems without hard links, reserve the name with an empty file.
@@ -294,13 +298,13 @@ fn take_free_name(file: &Path, name: &Path) -> io::Result<()> {
 }
 
 /// Returns the default file name for the sealed version of `original`.
-pub fn locked_name(original: &Path) -> String {
+pub fn default_sealed_name(original: &Path) -> String {
     let stem = original.file_stem().map_or_else(String::new, |stem| stem.to_string_lossy().into_owned());
-    fitting(&format!("locked_{stem}.png"))
+    truncate_file_name(&format!("locked_{stem}.png"))
 }
 
 /// Adds a numeric suffix: `a.png`, `a-2.png`, `a-3.png`.
-pub fn numbered(path: &Path, number: u32) -> PathBuf {
+pub fn numbered_path(path: &Path, number: u32) -> PathBuf {
     if number == 1 {
         return path.to_owned();
     }
@@ -315,49 +319,49 @@ pub fn numbered(path: &Path, number: u32) -> PathBuf {
 
 /// Truncates a file name to a portable length in bytes, preserving the extension and leaving space for a numeric
 /// suffix.
-pub fn fitting(name: &str) -> String {
-    const LONGEST: usize = 240;
-    const LONGEST_EXTENSION: usize = 16;
-    if name.len() <= LONGEST {
+pub fn truncate_file_name(name: &str) -> String {
+    const MAX_NAME_BYTES: usize = 240;
+    const MAX_EXTENSION_BYTES: usize = 16;
+    if name.len() <= MAX_NAME_BYTES {
         return name.to_owned();
     }
     let (stem, extension) = match name.rfind('.') {
-        Some(dot) if name.len() - dot <= LONGEST_EXTENSION => name.split_at(dot),
+        Some(dot) if name.len() - dot <= MAX_EXTENSION_BYTES => name.split_at(dot),
         _ => (name, ""),
     };
-    format!("{}{extension}", &stem[..stem.floor_char_boundary(LONGEST - extension.len())])
+    format!("{}{extension}", &stem[..stem.floor_char_boundary(MAX_NAME_BYTES - extension.len())])
 }
 
 /// Returns whether `path` denotes an output directory: either an existing directory, or a path with a trailing slash,
 /// which is created.
-pub fn is_directory(path: &Path) -> Result<bool, SinkError> {
+pub fn ensure_output_directory(path: &Path) -> Result<bool, SinkError> {
     if !path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         return Ok(path.is_dir());
     }
-    let cannot_make = |source| SinkError::Io { what: "make", path: path.to_owned(), source, instead: "directory" };
-    fs::create_dir_all(path).map_err(cannot_make)?;
+    let create_error = |source| SinkError::Io { what: "make", path: path.to_owned(), source, instead: "directory" };
+    fs::create_dir_all(path).map_err(create_error)?;
     Ok(true)
 }
 
 /// Resolves symbolic links, even if the final target does not exist.
-fn behind_links(path: &Path) -> PathBuf {
+fn resolve_symlinks(path: &Path) -> PathBuf {
     // Matches the kernel's limit.
-    const MOST_LINKS: usize = 40;
+    const MAX_SYMLINK_DEPTH: usize = 40;
     let mut path = path.to_owned();
-    for _ in 0..MOST_LINKS {
-        let Ok(to) = fs::read_link(&path) else { break };
-        path = path.parent().unwrap_or(Path::new("")).join(to);
+    for _ in 0..MAX_SYMLINK_DEPTH {
+        let Ok(target) = fs::read_link(&path) else { break };
+        path = path.parent().unwrap_or(Path::new("")).join(target);
     }
     path
 }
 
-fn lies_in_a_directory(path: &Path) -> bool {
+fn has_parent_directory(path: &Path) -> bool {
     // An empty parent means the current directory.
     path.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir())
 }
 
 /// Copies the group, mode and, if possible, owner of the old file, so that replacing a file never widens access.
-fn copy_access(file: &File, old: &Metadata) -> io::Result<()> {
+fn copy_permissions(file: &File, old: &Metadata) -> io::Result<()> {
     let new = file.metadata()?;
     let mut mode = old.mode() & 0o777;
     if new.gid() != old.gid() && fchown(file, None, Some(old.gid())).is_err() {
@@ -370,17 +374,17 @@ fn copy_access(file: &File, old: &Metadata) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(mode))
 }
 
-fn cannot_write(path: &Path) -> impl FnOnce(io::Error) -> SinkError {
+fn write_error(path: &Path) -> impl FnOnce(io::Error) -> SinkError {
     let path = path.to_owned();
     move |source| SinkError::Io { what: "write", path, source, instead: "file" }
 }
 
-fn closed_or_cannot_write(path: &Path) -> impl FnOnce(io::Error) -> SinkError {
-    let cannot_write = cannot_write(path);
-    move |error| if error.kind() == ErrorKind::BrokenPipe { SinkError::Closed } else { cannot_write(error) }
+fn pipe_or_write_error(path: &Path) -> impl FnOnce(io::Error) -> SinkError {
+    let fallback = write_error(path);
+    move |error| if error.kind() == ErrorKind::BrokenPipe { SinkError::Closed } else { fallback(error) }
 }
 
-fn exists(path: &Path) -> SinkError {
+fn exists_error(path: &Path) -> SinkError {
     SinkError::Exists { path: path.to_owned() }
 }
 

@@ -10,31 +10,31 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::ImageId;
-use image_cloud_base::identity::SecondKey;
-use image_cloud_base::protocol::blobs::{FileHash, KeptOffer};
-use image_cloud_image::seal::file_name;
-use image_cloud_image::{Limits, Preview, preview, probe};
+use image_cloud_base::identity::BlobKey;
+use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
+use image_cloud_image::seal::sanitize_name;
+use image_cloud_image::{Limits, PreviewKind, preview, probe};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{LONGEST_NAME, PeopleError, Person};
+use super::{MAX_NAME_CHARS, SharingError, UserSession};
 use crate::keystore::Identity;
 
 /// Subdirectories of the user's key directory that cache preview metadata.
-const GLIMPSES: &str = "glimpses";
-const OWN_PREVIEWS: &str = "previews";
+const METADATA_DIRECTORY: &str = "glimpses";
+const OWNER_PREVIEWS_DIRECTORY: &str = "previews";
 
 /// Limits on received metadata: total size, and the thumbnail's longer side in pixels. A sharp thumbnail is about 40
 /// KB.
-const MOST_BYTES: u64 = 256 << 10;
-const MOST_SIDE: u32 = 1_024;
+const MAX_METADATA_BYTES: u64 = 256 << 10;
+const MAX_PREVIEW_DIMENSION: u32 = 1_024;
 
 /// Timeout for reading the metadata from a node.
-const PATIENCE: Duration = Duration::from_secs(15);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The metadata that is visible before an image is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Glimpse {
+pub struct PreviewMetadata {
     /// The original file name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -46,102 +46,109 @@ pub struct Glimpse {
     pub preview: Option<String>,
 }
 
-impl Glimpse {
+impl PreviewMetadata {
     /// Adds a thumbnail of `original`. Corrupt images and unsupported formats get none.
     #[must_use]
-    pub fn with_preview(self, original: &[u8], kind: Preview, limits: &Limits) -> Glimpse {
-        let made = preview(original, kind, limits).ok().flatten();
-        Glimpse { preview: made.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
+    pub fn with_preview(self, original: &[u8], kind: PreviewKind, limits: &Limits) -> PreviewMetadata {
+        let thumbnail = preview(original, kind, limits).ok().flatten();
+        PreviewMetadata { preview: thumbnail.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
     }
 
     /// Seals the metadata for appending to the blob.
-    pub(super) fn lock(&self, of_picture: &SecondKey) -> Vec<u8> {
-        let text = serde_json::to_vec(self).expect("names are JSON");
-        of_picture.beside().lock_one_of_several(&text)
+    pub(super) fn seal(&self, image_key: &BlobKey) -> Vec<u8> {
+        let json = serde_json::to_vec(self).expect("names are JSON");
+        image_key.metadata_key().seal_with_nonce(&json)
     }
 
     /// Unseals the metadata from a blob, truncating or dropping oversized fields.
-    pub fn open(locked: &[u8], of_picture: &SecondKey) -> Option<Glimpse> {
-        if locked.len() as u64 > MOST_BYTES {
+    pub fn open(sealed: &[u8], image_key: &BlobKey) -> Option<PreviewMetadata> {
+        if sealed.len() as u64 > MAX_METADATA_BYTES {
             return None;
         }
-        let glimpse: Glimpse = serde_json::from_slice(&of_picture.beside().open_one_of_several(locked)?).ok()?;
-        let is_small = |preview: &String| {
-            let probed = probe(&BASE64_STANDARD.decode(preview).unwrap_or_default(), &Limits::default());
-            probed.is_ok_and(|probed| probed.width.max(probed.height) <= MOST_SIDE)
+        let metadata: PreviewMetadata =
+            serde_json::from_slice(&image_key.metadata_key().open_with_nonce(sealed)?).ok()?;
+        let is_within_limit = |preview: &String| {
+            let info = probe(&BASE64_STANDARD.decode(preview).unwrap_or_default(), &Limits::default());
+            info.is_ok_and(|info| info.width.max(info.height) <= MAX_PREVIEW_DIMENSION)
         };
-        let text = |text: Option<String>| text.map(|text| text.chars().take(LONGEST_NAME).collect());
-        let Glimpse { name, album, preview } = glimpse;
-        Some(Glimpse { name: name.as_deref().map(file_name), album: text(album), preview: preview.filter(is_small) })
+        let truncate_text = |truncate_text: Option<String>| {
+            truncate_text.map(|truncate_text| truncate_text.chars().take(MAX_NAME_CHARS).collect())
+        };
+        let PreviewMetadata { name, album, preview } = metadata;
+        Some(PreviewMetadata {
+            name: name.as_deref().map(sanitize_name),
+            album: truncate_text(album),
+            preview: preview.filter(is_within_limit),
+        })
     }
 }
 
 /// Returns the offset of the metadata in a blob, given the size of the sealed image file.
-pub fn glimpse_begins(picture_bytes: u64) -> u64 {
-    picture_bytes + SecondKey::MORE_BYTES
+pub fn metadata_offset(sealed_size: u64) -> u64 {
+    sealed_size + BlobKey::TAG_BYTES
 }
 
 impl Identity {
     /// Caches an image's preview metadata on disk, sealed with the user's key.
-    pub fn keep_glimpse(&self, image: ImageId, glimpse: &Glimpse) -> Result<(), SecretsError> {
-        self.keep_seen(GLIMPSES, image, glimpse)
+    pub fn save_preview_metadata(&self, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
+        self.write_metadata(METADATA_DIRECTORY, image, metadata)
     }
 
     /// Returns an image's cached preview metadata.
-    pub fn glimpse(&self, image: ImageId) -> Option<Glimpse> {
-        self.seen(GLIMPSES, image)
+    pub fn preview_metadata(&self, image: ImageId) -> Option<PreviewMetadata> {
+        self.read_metadata(METADATA_DIRECTORY, image)
     }
 
-    /// Like [`keep_glimpse`](Self::keep_glimpse), for the preview that only the owner sees.
-    pub fn keep_own_preview(&self, image: ImageId, glimpse: &Glimpse) -> Result<(), SecretsError> {
-        self.keep_seen(OWN_PREVIEWS, image, glimpse)
+    /// Like [`save_preview_metadata`](Self::save_preview_metadata), for the preview that only the owner sees.
+    pub fn save_owner_preview(&self, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
+        self.write_metadata(OWNER_PREVIEWS_DIRECTORY, image, metadata)
     }
 
-    pub fn own_preview(&self, image: ImageId) -> Option<Glimpse> {
-        self.seen(OWN_PREVIEWS, image)
+    pub fn owner_preview(&self, image: ImageId) -> Option<PreviewMetadata> {
+        self.read_metadata(OWNER_PREVIEWS_DIRECTORY, image)
     }
 
-    fn keep_seen(&self, directory: &str, image: ImageId, glimpse: &Glimpse) -> Result<(), SecretsError> {
-        let locked = glimpse.lock(&SecondKey::of(self.signer().secret(), &FileHash(image.0)));
-        self.directory.child(directory)?.write(&image.to_string(), &BASE64_STANDARD.encode(locked))
+    fn write_metadata(&self, directory: &str, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
+        let sealed = metadata.seal(&BlobKey::derive(self.signer().secret(), &FileHash(image.0)));
+        self.directory.child(directory)?.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))
     }
 
-    fn seen(&self, directory: &str, image: ImageId) -> Option<Glimpse> {
+    fn read_metadata(&self, directory: &str, image: ImageId) -> Option<PreviewMetadata> {
         let text = fs::read_to_string(self.directory.path(directory).join(image.to_string())).ok()?;
-        let locked = BASE64_STANDARD.decode(text.trim()).ok()?;
-        self.secrets().find_map(|secret| Glimpse::open(&locked, &SecondKey::of(secret, &FileHash(image.0))))
+        let sealed = BASE64_STANDARD.decode(text.trim()).ok()?;
+        self.secrets().find_map(|secret| PreviewMetadata::open(&sealed, &BlobKey::derive(secret, &FileHash(image.0))))
     }
 }
 
-impl Person {
-    /// Returns an offered image's preview metadata without downloading the image. `picture_bytes` is the size of the
+impl UserSession {
+    /// Returns an offered image's preview metadata without downloading the image. `sealed_size` is the size of the
     /// sealed file.
     ///
     /// # Errors
     /// Fails if no node is reachable.
-    pub async fn glimpse(
+    pub async fn fetch_preview_metadata(
         &self,
-        letter: u64,
+        item_number: u64,
         image: ImageId,
-        picture_bytes: u64,
-        kept: &KeptOffer,
-    ) -> Result<Option<Glimpse>, PeopleError> {
-        let from = glimpse_begins(picture_bytes);
-        let is_some = (1..=MOST_BYTES).contains(&kept.file.bytes.saturating_sub(from));
-        let known = self.identity.glimpse(image);
-        if known.is_some() || !is_some {
-            return Ok(known);
+        sealed_size: u64,
+        blob: &OfferBlob,
+    ) -> Result<Option<PreviewMetadata>, SharingError> {
+        let offset = metadata_offset(sealed_size);
+        let has_metadata = (1..=MAX_METADATA_BYTES).contains(&blob.file.bytes.saturating_sub(offset));
+        let cached = self.identity.preview_metadata(image);
+        if cached.is_some() || !has_metadata {
+            return Ok(cached);
         }
-        let Some(key) = self.second_key(image, kept) else { return Ok(None) };
-        let answer = self.cluster.kept(self.signer(), letter, from).await?;
-        if answer.content_length().is_none_or(|bytes| bytes > MOST_BYTES) {
+        let Some(key) = self.unseal_blob_key(image, blob) else { return Ok(None) };
+        let response = self.cluster.download_blob(self.signer(), item_number, offset).await?;
+        if response.content_length().is_none_or(|bytes| bytes > MAX_METADATA_BYTES) {
             return Ok(None);
         }
-        let Ok(Ok(locked)) = timeout(PATIENCE, answer.bytes()).await else { return Ok(None) };
-        let glimpse = Glimpse::open(&locked, &key);
-        if let Some(glimpse) = &glimpse {
-            self.identity.keep_glimpse(image, glimpse)?;
+        let Ok(Ok(sealed)) = timeout(FETCH_TIMEOUT, response.bytes()).await else { return Ok(None) };
+        let metadata = PreviewMetadata::open(&sealed, &key);
+        if let Some(metadata) = &metadata {
+            self.identity.save_preview_metadata(image, metadata)?;
         }
-        Ok(glimpse)
+        Ok(metadata)
     }
 }

@@ -2,15 +2,15 @@
 
 use image_cloud_base::config::secrets::Passphrase;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{ClusterIdentity, Registration, UserChanged};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::sharing::{ClusterIdentity, Registration, UserChangeResponse};
+use image_cloud_base::protocol::user::UnixMillis;
 
-use super::PeopleError;
-use crate::api::{Cluster, fresh_id};
-use crate::keystore::{AskPassphrase, Identity, KeyStore};
+use super::SharingError;
+use crate::api::{Cluster, new_request_id};
+use crate::keystore::{Identity, KeyStore, PassphrasePrompt};
 
 /// Options for registering a new user.
-pub struct Newcomer<'a> {
+pub struct RegistrationOptions<'a> {
     /// The requested name. Names are first come, first served.
     pub name: &'a str,
     /// The invitation secret, if the cluster requires one.
@@ -20,28 +20,32 @@ pub struct Newcomer<'a> {
 }
 
 /// Runs the registration checks that are possible before keys are generated.
-pub async fn may_register(
+pub async fn check_registration(
     cluster: &Cluster,
-    about: &ClusterIdentity,
+    cluster_identity: &ClusterIdentity,
     store: &KeyStore,
-    newcomer: &Newcomer<'_>,
-) -> Result<(), PeopleError> {
-    if about.needs_invitation && newcomer.invitation.is_none() {
-        return Err(PeopleError::NeedsInvitation);
+    options: &RegistrationOptions<'_>,
+) -> Result<(), SharingError> {
+    if cluster_identity.needs_invitation && options.invitation.is_none() {
+        return Err(SharingError::NeedsInvitation);
     }
-    let Some(name) = known_here(about, store, newcomer.name)? else { return Ok(()) };
-    match cluster.user(None, fresh_id(), &name).await {
-        Ok(Some(known)) if known.is_expelled => Err(PeopleError::Expelled { name }),
+    let Some(name) = find_local_name(cluster_identity, store, options.name)? else { return Ok(()) };
+    match cluster.user(None, new_request_id(), &name).await {
+        Ok(Some(user)) if user.is_expelled => Err(SharingError::Expelled { name }),
         // The cluster was restored from a backup that predates this user.
         Ok(None) => Ok(()),
-        _ => Err(PeopleError::Registered { name }),
+        _ => Err(SharingError::Registered { name }),
     }
 }
 
 /// Returns the registered spelling of `name` if its keys are on this machine.
-fn known_here(about: &ClusterIdentity, store: &KeyStore, name: &str) -> Result<Option<String>, PeopleError> {
-    let mut mine = store.names(about.cluster_id)?.into_iter();
-    Ok(mine.find(|known| known.to_lowercase() == name.to_lowercase()))
+fn find_local_name(
+    cluster_identity: &ClusterIdentity,
+    store: &KeyStore,
+    name: &str,
+) -> Result<Option<String>, SharingError> {
+    let mut names = store.names(cluster_identity.cluster_id)?.into_iter();
+    Ok(names.find(|local_name| local_name.to_lowercase() == name.to_lowercase()))
 }
 
 /// Like [`register`], with an invitation for this name. If local keys already exist, resumes the interrupted
@@ -51,33 +55,35 @@ fn known_here(about: &ClusterIdentity, store: &KeyStore, name: &str) -> Result<O
 /// Fails if the invitation has expired or the name is taken. See also [`register`].
 pub async fn join(
     cluster: &Cluster,
-    about: &ClusterIdentity,
+    cluster_identity: &ClusterIdentity,
     store: &KeyStore,
-    newcomer: Newcomer<'_>,
-    until: Date,
-    ask: AskPassphrase<'_>,
-) -> Result<Identity, PeopleError> {
-    let name = newcomer.name.to_owned();
-    if let Some(known) = known_here(about, store, &name)? {
-        let identity = store.load(about.cluster_id, &known, ask)?;
-        match cluster.user(Some(identity.signer()), fresh_id(), &identity.user().to_string()).await {
+    options: RegistrationOptions<'_>,
+    expires_at: UnixMillis,
+    prompt: PassphrasePrompt<'_>,
+) -> Result<Identity, SharingError> {
+    let name = options.name.to_owned();
+    if let Some(local_name) = find_local_name(cluster_identity, store, &name)? {
+        let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
+        match cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await {
             Ok(Some(_)) => return Ok(identity),
             // The cluster was restored from a backup that predates this user.
             Ok(None) => {}
-            Err(error) if error.refusal() == Some(ProblemCode::SignatureRefused) => {}
+            Err(error) if error.problem_code() == Some(ProblemCode::SignatureRefused) => {}
             Err(error) => return Err(error.into()),
         }
         let registration =
-            Registration { name: known, keys: identity.signer().keys(), invitation: newcomer.invitation };
-        cluster.register(identity.signer(), fresh_id(), &registration).await?;
+            Registration { name: local_name, keys: identity.signer().keys(), invitation: options.invitation };
+        cluster.register(identity.signer(), new_request_id(), &registration).await?;
         return Ok(identity);
     }
-    match register(cluster, about, store, newcomer, ask).await {
+    match register(cluster, cluster_identity, store, options, prompt).await {
         Ok((identity, _)) => Ok(identity),
-        Err(error) => Err(match error.refusal() {
+        Err(error) => Err(match error.problem_code() {
             // The cluster deletes expired and used invitations.
-            Some(ProblemCode::Denied) if until <= about.now => PeopleError::InvitationEnded { name, until },
-            Some(ProblemCode::Denied | ProblemCode::Conflict) => PeopleError::JoinedAlready { name },
+            Some(ProblemCode::Denied) if expires_at <= cluster_identity.now => {
+                SharingError::InvitationEnded { name, until: expires_at }
+            }
+            Some(ProblemCode::Denied | ProblemCode::Conflict) => SharingError::JoinedAlready { name },
             _ => error,
         }),
     }
@@ -87,37 +93,37 @@ pub async fn join(
 /// registers those keys again.
 pub async fn register(
     cluster: &Cluster,
-    about: &ClusterIdentity,
+    cluster_identity: &ClusterIdentity,
     store: &KeyStore,
-    newcomer: Newcomer<'_>,
-    ask: AskPassphrase<'_>,
-) -> Result<(Identity, UserChanged), PeopleError> {
-    may_register(cluster, about, store, &newcomer).await?;
-    let Newcomer { name, invitation, passphrase } = newcomer;
-    if let Some(name) = known_here(about, store, name)? {
-        let identity = store.load(about.cluster_id, &name, ask)?;
+    options: RegistrationOptions<'_>,
+    prompt: PassphrasePrompt<'_>,
+) -> Result<(Identity, UserChangeResponse), SharingError> {
+    check_registration(cluster, cluster_identity, store, &options).await?;
+    let RegistrationOptions { name, invitation, passphrase } = options;
+    if let Some(name) = find_local_name(cluster_identity, store, name)? {
+        let identity = store.load(cluster_identity.cluster_id, &name, prompt)?;
         let registration = Registration { name, keys: identity.signer().keys(), invitation };
-        let registered = cluster.register(identity.signer(), fresh_id(), &registration).await?;
-        return Ok((identity, registered));
+        let response = cluster.register(identity.signer(), new_request_id(), &registration).await?;
+        return Ok((identity, response));
     }
-    let mut identity = store.prepare(about.cluster_id, name, passphrase.as_ref(), ask)?;
+    let mut identity = store.prepare(cluster_identity.cluster_id, name, passphrase.as_ref(), prompt)?;
     let signer = identity.signer().clone();
     let registration = Registration { name: name.to_owned(), keys: signer.keys(), invitation };
-    match cluster.register(&signer, fresh_id(), &registration).await {
-        Ok(registered) => {
-            identity.finish_registration(registered.user)?;
-            Ok((identity, registered))
+    match cluster.register(&signer, new_request_id(), &registration).await {
+        Ok(response) => {
+            identity.finish_registration(response.user)?;
+            Ok((identity, response))
         }
         Err(error) => {
             // An earlier attempt may have succeeded, so delete the keys only if the name or invitation is taken and no
             // user is registered with these keys.
-            if matches!(error.refusal(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
-                let known = cluster.user(Some(&signer), fresh_id(), &identity.user().to_string()).await;
-                let is_nobody = match &known {
+            if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
+                let lookup = cluster.user(Some(&signer), new_request_id(), &identity.user().to_string()).await;
+                let is_unregistered = match &lookup {
                     Ok(user) => user.is_none(),
-                    Err(error) => error.refusal() == Some(ProblemCode::SignatureRefused),
+                    Err(error) => error.problem_code() == Some(ProblemCode::SignatureRefused),
                 };
-                if is_nobody {
+                if is_unregistered {
                     identity.abandon_registration()?;
                 }
             }

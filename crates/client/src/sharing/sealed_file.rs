@@ -6,15 +6,15 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{Released, SealedFor, UserSecret, open};
+use image_cloud_base::identity::{SealContext, UserSecret, ViewKey, open};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::rights::{AuditEntry, ImageAction};
-use image_cloud_base::protocol::sharing::{LookRequest, RightsAnswer, RightsRequest};
+use image_cloud_base::protocol::sharing::{RightsInfoRequest, RightsRequest, RightsResponse};
 use image_cloud_image::{DataKey, Header, ImageError, Limits};
 
 use super::audit::ReportedImage;
-use crate::api::{ClientError, Cluster, Signer, fresh_id};
-use crate::keystore::KeptPicture;
+use crate::api::{ClientError, Cluster, Signer, new_request_id};
+use crate::keystore::CatalogEntry;
 
 /// A sealed file, or just its header from the catalog.
 #[derive(Clone, Debug)]
@@ -33,50 +33,50 @@ impl SealedFile {
     ///
     /// # Errors
     /// See [`image::header_of`].
-    pub fn of(bytes: Bytes, limits: Limits) -> Result<SealedFile, ImageError> {
-        let header = image_cloud_image::header_of(&bytes, &limits)?;
+    pub fn parse(bytes: Bytes, limits: Limits) -> Result<SealedFile, ImageError> {
+        let header = image_cloud_image::read_header(&bytes, &limits)?;
         let image = header.image_id();
         Ok(SealedFile { bytes, header, image, limits })
     }
 
     /// Builds a header-only value from a catalog entry, which is enough for all rights requests. Returns `None` if the
     /// header does not match the image ID.
-    pub fn of_kept(kept: &KeptPicture, limits: Limits) -> Option<SealedFile> {
-        let header = Header::read(&BASE64_STANDARD.decode(&kept.header).ok()?, &limits).ok()?;
+    pub fn from_catalog_entry(entry: &CatalogEntry, limits: Limits) -> Option<SealedFile> {
+        let header = Header::read(&BASE64_STANDARD.decode(&entry.header).ok()?, &limits).ok()?;
         let image = header.image_id();
-        (image == kept.image).then(|| SealedFile { bytes: Bytes::new(), header, image, limits })
+        (image == entry.image).then(|| SealedFile { bytes: Bytes::new(), header, image, limits })
     }
 
     /// Builds the catalog entry for this image from the original file name and the sealed file's path.
-    pub fn to_keep(&self, name: String, file: Option<PathBuf>) -> KeptPicture {
-        KeptPicture { image: self.image, name, file, header: self.coded(), original: None, link: None }
+    pub fn to_catalog_entry(&self, name: String, file: Option<PathBuf>) -> CatalogEntry {
+        CatalogEntry { image: self.image, name, file, header: self.header_base64(), original: None, link: None }
     }
 
-    pub(super) fn coded(&self) -> String {
+    pub(super) fn header_base64(&self) -> String {
         BASE64_STANDARD.encode(self.header.as_bytes())
     }
 
     /// Builds a request that applies `action` to the image's rights.
     pub fn request(&self, action: ImageAction) -> RightsRequest {
-        RightsRequest { header: self.coded(), action }
+        RightsRequest { header: self.header_base64(), action }
     }
 
     /// Builds a query for the rights and the audit entries after number `after`.
-    pub fn look(&self, after: u64) -> LookRequest {
-        LookRequest { header: self.coded(), after }
+    pub fn rights_query(&self, after: u64) -> RightsInfoRequest {
+        RightsInfoRequest { header: self.header_base64(), after }
     }
 
     /// Unseals the view key in a view or lease response. Returns `None` if none of `secrets` matches.
-    pub fn released<'a>(
+    pub fn unseal_view_key<'a>(
         &self,
         signer: &Signer,
         mut secrets: impl Iterator<Item = &'a UserSecret>,
         id: RequestId,
-        answer: &RightsAnswer,
-    ) -> Option<Released> {
-        let purpose = SealedFor::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
-        let sealed = BASE64_STANDARD.decode(answer.key.as_ref()?).ok()?;
-        codec::decode(&secrets.find_map(|secret| open(&sealed, secret, &purpose))?).ok()
+        response: &RightsResponse,
+    ) -> Option<ViewKey> {
+        let context = SealContext::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
+        let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).ok()?;
+        codec::decode(&secrets.find_map(|secret| open(&sealed, secret, &context))?).ok()
     }
 
     /// Runs the integrity checks that do not require the key.
@@ -84,15 +84,15 @@ impl SealedFile {
     /// # Errors
     /// See [`image::check_whole`].
     pub fn check(&self) -> Result<(), ImageError> {
-        image_cloud_image::check_whole(&self.bytes, &self.limits)
+        image_cloud_image::check_integrity(&self.bytes, &self.limits)
     }
 
     /// Unseals the original image.
     ///
     /// # Errors
     /// See [`image::unseal_with`].
-    pub fn open(&self, released: &Released) -> Result<Vec<u8>, ImageError> {
-        image_cloud_image::unseal_with(&self.bytes, &DataKey(released.data_key), &self.limits)
+    pub fn open(&self, view_key: &ViewKey) -> Result<Vec<u8>, ImageError> {
+        image_cloud_image::unseal_with_data_key(&self.bytes, &DataKey(view_key.data_key), &self.limits)
     }
 }
 
@@ -100,24 +100,24 @@ impl Cluster {
     /// Fetches an image's rights and full audit chain for [`audit::verify`](super::audit::verify). Returns `None`
     /// unless `signer` is the owner. The chain is paginated and may grow between pages, so rights and terms are taken
     /// from the last page.
-    pub async fn told(&self, signer: &Signer, file: &SealedFile) -> Result<Option<ReportedImage>, ClientError> {
+    pub async fn audit_report(&self, signer: &Signer, file: &SealedFile) -> Result<Option<ReportedImage>, ClientError> {
         let mut audit: Vec<AuditEntry> = Vec::new();
         loop {
             let after = audit.len() as u64;
-            let look = self.look(signer, fresh_id(), &file.look(after)).await?;
-            let Some(owned) = look.owned else { return Ok(None) };
-            let is_last = owned.audit.is_empty() || after + owned.audit.len() as u64 >= owned.entries;
-            audit.extend(owned.audit);
-            if is_last {
+            let info = self.query_rights(signer, new_request_id(), &file.rights_query(after)).await?;
+            let Some(details) = info.owned else { return Ok(None) };
+            let is_last_page = details.audit.is_empty() || after + details.audit.len() as u64 >= details.entries;
+            audit.extend(details.audit);
+            if is_last_page {
                 return Ok(Some(ReportedImage {
                     image: file.image,
-                    terms: owned.terms,
-                    expires: look.expires,
-                    rights: owned.rights,
-                    leases_returnable: owned.leases_returnable,
+                    terms: details.terms,
+                    expires: info.expires,
+                    rights: details.rights,
+                    leases_returnable: details.leases_returnable,
                     audit,
-                    entries: owned.entries,
-                    link: owned.link,
+                    entries: details.entries,
+                    link: details.link,
                 }));
             }
         }

@@ -3,23 +3,23 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId};
-use image_cloud_base::identity::{Released, UserSecret};
+use image_cloud_base::identity::{UserSecret, ViewKey};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageAction, Right};
-use image_cloud_base::protocol::sharing::RightsAnswer;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::sharing::RightsResponse;
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::{Format, safe_file_name};
 
-use super::output_file::{Draft, Existing, Sink, SinkError, is_directory};
-use super::{PeopleError, Person, SealedFile};
-use crate::api::{ClientError, Cluster, Signer, fresh_id};
+use super::output_file::{OverwritePolicy, PendingOutput, Sink, SinkError, ensure_output_directory};
+use super::{SealedFile, SharingError, UserSession};
+use crate::api::{ClientError, Cluster, Signer, new_request_id};
 use crate::keystore::{Identity, JournalEntry, LeaseStore};
 
 /// The outcome of a view request.
-pub enum ViewAnswer {
+pub enum ViewOutcome {
     /// The key was released.
-    Released(RightsAnswer, Released),
+    Released(RightsResponse, ViewKey),
     /// The cluster denied the view. The error gives the reason.
     Denied(ClientError),
 }
@@ -27,40 +27,40 @@ pub enum ViewAnswer {
 /// Requests and spends a view. Also returns the nodes that were tried, ending with the one that responded.
 ///
 /// The view may have been spent even if this fails. Retry with the same ID to avoid being charged again.
-pub async fn ask<'a>(
+pub async fn request_view<'a>(
     cluster: &Cluster,
-    reader: &Signer,
+    signer: &Signer,
     secrets: impl Iterator<Item = &'a UserSecret>,
     file: &SealedFile,
     id: RequestId,
-) -> (Vec<Option<NodeId>>, Result<ViewAnswer, PeopleError>) {
-    let (asked, result) = cluster.act_traced(reader, id, &file.request(ImageAction::View)).await;
-    let answered = match result {
-        Ok(answer) => match file.released(reader, secrets, id, &answer) {
-            Some(released) => Ok(ViewAnswer::Released(answer, released)),
-            None => Err(PeopleError::NoKeyInAnswer),
+) -> (Vec<Option<NodeId>>, Result<ViewOutcome, SharingError>) {
+    let (tried_nodes, result) = cluster.apply_rights_action_traced(signer, id, &file.request(ImageAction::View)).await;
+    let outcome = match result {
+        Ok(response) => match file.unseal_view_key(signer, secrets, id, &response) {
+            Some(view_key) => Ok(ViewOutcome::Released(response, view_key)),
+            None => Err(SharingError::NoKeyInAnswer),
         },
-        Err(error) if matches!(error.refusal(), Some(ProblemCode::Denied | ProblemCode::WrongCluster)) => {
-            Ok(ViewAnswer::Denied(error))
+        Err(error) if matches!(error.problem_code(), Some(ProblemCode::Denied | ProblemCode::WrongCluster)) => {
+            Ok(ViewOutcome::Denied(error))
         }
         Err(error) => Err(error.into()),
     };
-    (asked, answered)
+    (tried_nodes, outcome)
 }
 
-/// An unsealed image. Until [`close`](Opened::close) is called, reopening it replays the same request and does not
+/// An unsealed image. Until [`close`](OpenedImage::close) is called, reopening it replays the same request and does not
 /// spend another view.
-pub struct Opened {
+pub struct OpenedImage {
     /// The exact bytes of the original.
     pub original: Vec<u8>,
     /// The key, media type and name of the original.
-    pub released: Released,
+    pub released: ViewKey,
     /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
     pub right: Option<Right>,
     entry: JournalEntry,
 }
 
-impl Opened {
+impl OpenedImage {
     /// The ID of the view request.
     pub fn id(&self) -> RequestId {
         self.entry.id
@@ -68,13 +68,13 @@ impl Opened {
 
     /// Completes the view. Call this once the image has been saved or displayed. Opening it again then spends another
     /// view.
-    pub fn close(self) -> Result<(), PeopleError> {
+    pub fn close(self) -> Result<(), SharingError> {
         Ok(self.entry.close()?)
     }
 }
 
 /// The result of opening an image and saving it.
-pub struct Viewed {
+pub struct SavedView {
     /// Where the image was written.
     pub place: Sink,
     /// The image size in bytes.
@@ -84,7 +84,7 @@ pub struct Viewed {
 }
 
 /// The result of opening an image with a leased view and saving it.
-pub struct ViewedOffline {
+pub struct SavedOfflineView {
     /// Where the image was written.
     pub place: Sink,
     /// The image size in bytes.
@@ -93,33 +93,33 @@ pub struct ViewedOffline {
     pub left: u64,
 }
 
-impl Person {
+impl UserSession {
     /// Spends a view and unseals the image.
     ///
     /// # Errors
-    /// Returns [`PeopleError::Denied`] if the user has no right to view it.
-    pub async fn open_picture(&self, file: &SealedFile) -> Result<Opened, PeopleError> {
-        self.open_picture_as(file, fresh_id()).await
+    /// Returns [`SharingError::Denied`] if the user has no right to view it.
+    pub async fn open_image(&self, file: &SealedFile) -> Result<OpenedImage, SharingError> {
+        self.open_image_with_id(file, new_request_id()).await
     }
 
-    /// Like [`open_picture`](Self::open_picture), with a caller-supplied request ID for idempotent retries. A pending
-    /// request for the image is resumed with its original ID. [`Opened::id`] returns the ID that was used.
-    pub async fn open_picture_as(&self, file: &SealedFile, id: RequestId) -> Result<Opened, PeopleError> {
-        let denied = |why: String| PeopleError::Denied { why, cover: Ok(None) };
-        let belongs_to = file.header.public.cluster_id;
-        if belongs_to != self.signer().cluster {
-            return Err(denied(format!("the image belongs to cluster {belongs_to}, not to this one")));
+    /// Like [`open_image`](Self::open_image), with a caller-supplied request ID for idempotent retries. A pending
+    /// request for the image is resumed with its original ID. [`OpenedImage::id`] returns the ID that was used.
+    pub async fn open_image_with_id(&self, file: &SealedFile, id: RequestId) -> Result<OpenedImage, SharingError> {
+        let denied = |reason: String| SharingError::Denied { why: reason, cover: Ok(None) };
+        let image_cluster = file.header.public.cluster_id;
+        if image_cluster != self.signer().cluster {
+            return Err(denied(format!("the image belongs to cluster {image_cluster}, not to this one")));
         }
-        let entry = JournalEntry::take(&self.identity, file.image, ImageAction::View, id)?;
+        let entry = JournalEntry::acquire(&self.identity, file.image, ImageAction::View, id)?;
         // Retain the journal entry on error: the request may have committed with its response lost, and if the file is
         // corrupt, an intact copy can be opened without another view. A denial closes the entry because no key was
         // released.
-        let (_, answered) = ask(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
-        match answered? {
-            ViewAnswer::Released(answer, released) => {
-                Ok(Opened { original: file.open(&released)?, released, right: answer.right, entry })
+        let (_, outcome) = request_view(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
+        match outcome? {
+            ViewOutcome::Released(response, view_key) => {
+                Ok(OpenedImage { original: file.open(&view_key)?, released: view_key, right: response.right, entry })
             }
-            ViewAnswer::Denied(error) => {
+            ViewOutcome::Denied(error) => {
                 entry.close()?;
                 Err(denied(error.to_string()))
             }
@@ -127,14 +127,14 @@ impl Person {
     }
 
     /// Whether a view may have been spent without the image being displayed. If so, reopening it is free.
-    pub fn has_unseen(&self, image: ImageId) -> Result<bool, PeopleError> {
-        Ok(JournalEntry::is_view_open(&self.identity, image)?)
+    pub fn has_pending_view(&self, image: ImageId) -> Result<bool, SharingError> {
+        Ok(JournalEntry::has_pending_view(&self.identity, image)?)
     }
 
     /// Records that an opened image was displayed or saved. Opening it again spends another view.
-    pub fn mark_seen(&self, image: ImageId) -> Result<(), PeopleError> {
-        if self.has_unseen(image)? {
-            JournalEntry::take(&self.identity, image, ImageAction::View, fresh_id())?.close()?;
+    pub fn mark_seen(&self, image: ImageId) -> Result<(), SharingError> {
+        if self.has_pending_view(image)? {
+            JournalEntry::acquire(&self.identity, image, ImageAction::View, new_request_id())?.close()?;
         }
         Ok(())
     }
@@ -142,44 +142,44 @@ impl Person {
     /// Spends a view and saves the image. If access is denied, saves the Access Denied image instead.
     ///
     /// # Errors
-    /// Returns [`PeopleError::Denied`], with the path of the saved cover, if access is denied.
-    pub async fn view(&self, place: Prepared<'_>) -> Result<Viewed, PeopleError> {
-        let Prepared { output, file, draft } = place;
-        let opened = match self.open_picture(file).await {
-            Err(PeopleError::Denied { why, .. }) => {
-                return Err(PeopleError::Denied { why, cover: output.write_cover(&file.bytes) });
+    /// Returns [`SharingError::Denied`], with the path of the saved cover, if access is denied.
+    pub async fn view(&self, prepared: PreparedView<'_>) -> Result<SavedView, SharingError> {
+        let PreparedView { output, file, pending } = prepared;
+        let opened = match self.open_image(file).await {
+            Err(SharingError::Denied { why, .. }) => {
+                return Err(SharingError::Denied { why, cover: output.write_cover(&file.bytes) });
             }
             opened => opened?,
         };
-        let written = output.write(draft, &opened.original, &opened.released, &file.bytes);
-        let place = written.map_err(PeopleError::NotKept)?;
-        let viewed = Viewed { place, bytes: opened.original.len(), right: opened.right };
+        let written = output.write(pending, &opened.original, &opened.released, &file.bytes);
+        let destination = written.map_err(SharingError::NotKept)?;
+        let viewed = SavedView { place: destination, bytes: opened.original.len(), right: opened.right };
         opened.close()?;
         Ok(viewed)
     }
 }
 
 /// Opens and saves an image using a leased view, without contacting the cluster.
-pub fn view_offline(identity: &Identity, place: Prepared<'_>) -> Result<ViewedOffline, PeopleError> {
-    let Prepared { output, file, draft } = place;
+pub fn view_offline(identity: &Identity, prepared: PreparedView<'_>) -> Result<SavedOfflineView, SharingError> {
+    let PreparedView { output, file, pending } = prepared;
     // Publish the file before spending the view, so that a full disk or missing hard link support does not cost a view.
     let mut written = None;
-    let use_it = |released: &Released| {
-        let original = file.open(released)?;
-        let place = output.write(draft, &original, released, &file.bytes)?;
-        written = Some(place.clone());
-        Ok::<_, PeopleError>((place, original.len()))
+    let write_image = |view_key: &ViewKey| {
+        let original = file.open(view_key)?;
+        let destination = output.write(pending, &original, view_key, &file.bytes)?;
+        written = Some(destination.clone());
+        Ok::<_, SharingError>((destination, original.len()))
     };
-    let spent = LeaseStore::of(identity)?.spend(file.image, Date(unix_millis()), use_it);
-    let ((place, bytes), left) = spent.inspect_err(|_| written.iter().for_each(Sink::take_back))?;
-    Ok(ViewedOffline { place, bytes, left })
+    let result = LeaseStore::open(identity)?.spend(file.image, UnixMillis(unix_millis()), write_image);
+    let ((destination, bytes), left) = result.inspect_err(|_| written.iter().for_each(Sink::roll_back))?;
+    Ok(SavedOfflineView { place: destination, bytes, left })
 }
 
 /// How the output file is named.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Naming {
+enum OutputNaming {
     /// The path given by the user.
-    Chosen,
+    Explicit,
     /// The default name with the original's extension.
     Default,
     /// The original file name.
@@ -187,118 +187,131 @@ enum Naming {
 }
 
 /// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
-pub struct Output {
-    /// For [`Naming::Original`], the default name in the target directory.
-    place: PathBuf,
-    naming: Naming,
-    existing: Existing,
+pub struct ViewOutput {
+    /// For [`OutputNaming::Original`], the default name in the target directory.
+    base_path: PathBuf,
+    naming: OutputNaming,
+    overwrite: OverwritePolicy,
     /// The path of the sealed input file.
-    locked_at: PathBuf,
+    sealed_path: PathBuf,
 }
 
 /// An integrity-checked sealed image and an open destination, both prepared before a view is spent.
-pub struct Prepared<'a> {
-    output: Output,
+pub struct PreparedView<'a> {
+    output: ViewOutput,
     file: &'a SealedFile,
-    draft: Draft,
+    pending: PendingOutput,
 }
 
-impl Output {
+impl ViewOutput {
     /// The default output file name, without extension.
     const DEFAULT_STEM: &str = "viewable_image";
 
-    /// Creates an output for `named`, which is either a file or a directory in which to use the default name. Defaults
+    /// Creates an output for `path`, which is either a file or a directory in which to use the default name. Defaults
     /// to the current directory.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn new(named: Option<&Path>, existing: Existing, locked_at: &Path) -> Result<Output, SinkError> {
-        let (place, naming) = match named {
-            None => (PathBuf::from(Output::DEFAULT_STEM), Naming::Default),
-            Some(directory) if is_directory(directory)? => (directory.join(Output::DEFAULT_STEM), Naming::Default),
-            Some(file) => (file.to_owned(), Naming::Chosen),
+    pub fn new(path: Option<&Path>, overwrite: OverwritePolicy, sealed_path: &Path) -> Result<ViewOutput, SinkError> {
+        let (base_path, naming) = match path {
+            None => (PathBuf::from(ViewOutput::DEFAULT_STEM), OutputNaming::Default),
+            Some(directory) if ensure_output_directory(directory)? => {
+                (directory.join(ViewOutput::DEFAULT_STEM), OutputNaming::Default)
+            }
+            Some(file) => (file.to_owned(), OutputNaming::Explicit),
         };
-        Ok(Output { place, naming, existing, locked_at: locked_at.to_owned() })
+        Ok(ViewOutput { base_path, naming, overwrite, sealed_path: sealed_path.to_owned() })
     }
 
     /// Creates an output that uses the original file name in `directory`.
-    pub fn under_its_name(directory: &Path, existing: Existing, locked_at: &Path) -> Output {
-        let place = directory.join(Output::DEFAULT_STEM);
-        Output { place, naming: Naming::Original, existing, locked_at: locked_at.to_owned() }
+    pub fn with_original_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutput {
+        let base_path = directory.join(ViewOutput::DEFAULT_STEM);
+        ViewOutput { base_path, naming: OutputNaming::Original, overwrite, sealed_path: sealed_path.to_owned() }
     }
 
     /// Runs the checks that could otherwise fail after a view is spent.
     ///
     /// # Errors
     /// Fails if the sealed image is corrupt or the destination is not writable.
-    pub fn prepare(self, file: &SealedFile) -> Result<Prepared<'_>, PeopleError> {
+    pub fn prepare(self, file: &SealedFile) -> Result<PreparedView<'_>, SharingError> {
         file.check()?;
         self.check(&file.bytes)?;
-        let draft = self.draft()?;
-        Ok(Prepared { output: self, file, draft })
+        let pending = self.open_pending()?;
+        Ok(PreparedView { output: self, file, pending })
     }
 
     fn path(&self, extension: &str) -> PathBuf {
-        if self.naming == Naming::Chosen { self.place.clone() } else { self.place.with_extension(extension) }
+        if self.naming == OutputNaming::Explicit {
+            self.base_path.clone()
+        } else {
+            self.base_path.with_extension(extension)
+        }
     }
 
     /// Checks for conflicting files. The original's format is not known yet, so all extensions are checked.
-    fn check(&self, locked: &[u8]) -> Result<(), SinkError> {
+    fn check(&self, sealed: &[u8]) -> Result<(), SinkError> {
         let mut extensions = Format::ALL.iter().flat_map(|format| format.extensions());
-        extensions.try_for_each(|extension| self.sink(extension, locked).map(|_| ()))
+        extensions.try_for_each(|extension| self.sink(extension, sealed).map(|_| ()))
     }
 
-    fn draft(&self) -> Result<Draft, SinkError> {
-        Sink::check(&self.path("part"), self.existing)?.open()
+    fn open_pending(&self) -> Result<PendingOutput, SinkError> {
+        Sink::check(&self.path("part"), self.overwrite)?.open()
     }
 
-    fn sink(&self, extension: &str, locked: &[u8]) -> Result<Sink, SinkError> {
+    fn sink(&self, extension: &str, sealed: &[u8]) -> Result<Sink, SinkError> {
         let path = self.path(extension);
         // Overwrite a cover that an earlier denial left under the default name, but never the sealed input.
-        let is_cover = self.naming != Naming::Chosen && std::fs::read(&path).is_ok_and(|there| there == locked);
-        if is_cover && !self.is_locked_picture(&path) {
-            return Sink::check_picture(&path, Existing::Replace);
+        let is_cover =
+            self.naming != OutputNaming::Explicit && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
+        if is_cover && !self.is_sealed_input(&path) {
+            return Sink::check_binary(&path, OverwritePolicy::Replace);
         }
-        if self.naming != Naming::Chosen {
-            return Ok(Sink::by_default(path, self.existing));
+        if self.naming != OutputNaming::Explicit {
+            return Ok(Sink::for_default_name(path, self.overwrite));
         }
-        Sink::check_picture(&path, self.existing)
+        Sink::check_binary(&path, self.overwrite)
     }
 
-    fn is_locked_picture(&self, path: &Path) -> bool {
-        self.locked_at.canonicalize().ok() == path.canonicalize().ok()
+    fn is_sealed_input(&self, path: &Path) -> bool {
+        self.sealed_path.canonicalize().ok() == path.canonicalize().ok()
     }
 
-    fn write(&self, draft: Draft, original: &[u8], released: &Released, locked: &[u8]) -> Result<Sink, SinkError> {
-        let sink = if self.naming == Naming::Original {
-            let path = self.place.with_file_name(safe_file_name(&released.name, original));
+    fn write(
+        &self,
+        pending: PendingOutput,
+        original: &[u8],
+        view_key: &ViewKey,
+        sealed: &[u8],
+    ) -> Result<Sink, SinkError> {
+        let sink = if self.naming == OutputNaming::Original {
+            let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
             // Never overwrite the sealed input, even with `--force`.
-            let existing = if self.is_locked_picture(&path) { Existing::Refuse } else { self.existing };
-            Sink::by_default(path, existing)
+            let overwrite = if self.is_sealed_input(&path) { OverwritePolicy::Refuse } else { self.overwrite };
+            Sink::for_default_name(path, overwrite)
         } else {
-            self.sink(Format::of(original).map_or("bin", |format| format.extension(&released.name)), locked)?
+            self.sink(Format::detect(original).map_or("bin", |format| format.extension(&view_key.name)), sealed)?
         };
-        draft.publish(original, &sink)
+        pending.publish(original, &sink)
     }
 
     /// Saves the Access Denied image (the sealed file itself) as a `.png`. Skipped for stdout and pipes, where it could
     /// be mistaken for the original, and for original-name outputs, because the name is unknown.
-    fn write_cover(&self, locked: &[u8]) -> Result<Option<String>, SinkError> {
-        if self.naming == Naming::Original {
+    fn write_cover(&self, sealed: &[u8]) -> Result<Option<String>, SinkError> {
+        if self.naming == OutputNaming::Original {
             return Ok(None);
         }
-        let named = self.path("png");
-        if Sink::check(&named, Existing::Replace)?.file().is_none() {
+        let requested = self.path("png");
+        if Sink::check(&requested, OverwritePolicy::Replace)?.file().is_none() {
             return Ok(None);
         }
-        let path = named.with_extension("png");
-        if std::fs::read(&path).is_ok_and(|there| there == locked) {
+        let path = requested.with_extension("png");
+        if std::fs::read(&path).is_ok_and(|contents| contents == sealed) {
             // The file is a cover from an earlier denial, or the sealed input itself.
             return Ok(None);
         }
         // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
         // with the cover.
-        Ok(Some(Sink::Numbered(path).write(locked)?.name()))
+        Ok(Some(Sink::Numbered(path).write(sealed)?.name()))
     }
 }
 
@@ -309,47 +322,53 @@ mod tests {
     const COVER: &[u8] = b"cover";
 
     #[test]
-    fn an_existing_file_is_noticed_before_a_view_is_spent_and_a_cover_is_a_png() {
+    fn output_is_checked_up_front_and_cover_is_saved_as_png() {
         let directory = tempfile::tempdir().unwrap();
-        let output = |name: &str, existing| Output {
-            place: directory.path().join(name),
-            naming: Naming::Chosen,
-            existing,
-            locked_at: directory.path().join("locked.png"),
+        let output = |name: &str, overwrite| ViewOutput {
+            base_path: directory.path().join(name),
+            naming: OutputNaming::Explicit,
+            overwrite,
+            sealed_path: directory.path().join("locked.png"),
         };
         std::fs::write(directory.path().join("cat.jpg"), "mine").unwrap();
-        assert!(output("cat.jpg", Existing::Refuse).check(COVER).is_err());
-        assert!(output("cat.jpg", Existing::Replace).check(COVER).is_ok());
-        assert!(output("no/such/cat.jpg", Existing::Refuse).draft().is_err());
+        assert!(output("cat.jpg", OverwritePolicy::Refuse).check(COVER).is_err());
+        assert!(output("cat.jpg", OverwritePolicy::Replace).check(COVER).is_ok());
+        assert!(output("no/such/cat.jpg", OverwritePolicy::Refuse).open_pending().is_err());
 
-        let fresh = output("dog.jpg", Existing::Refuse);
-        let draft = fresh.draft().unwrap();
-        let released =
-            Released { data_key: [0; 32], media_type: "image/jpeg".to_owned(), name: "../holiday.jpg".to_owned() };
+        let new_file = output("dog.jpg", OverwritePolicy::Refuse);
+        let pending = new_file.open_pending().unwrap();
+        let view_key =
+            ViewKey { data_key: [0; 32], media_type: "image/jpeg".to_owned(), name: "../holiday.jpg".to_owned() };
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "the draft is there");
-        fresh.write(draft, b"dog", &released, COVER).unwrap();
-        fresh.write_cover(COVER).unwrap();
+        new_file.write(pending, b"dog", &view_key, COVER).unwrap();
+        new_file.write_cover(COVER).unwrap();
         assert_eq!(std::fs::read(directory.path().join("dog.jpg")).unwrap(), b"dog");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"cover");
-        let opened_before = output("dog.png", Existing::Replace);
+        let existing_output = output("dog.png", OverwritePolicy::Replace);
         std::fs::write(directory.path().join("dog.png"), "the original").unwrap();
-        let cover = opened_before.write_cover(COVER).unwrap().expect("it gets the next number");
+        let cover = existing_output.write_cover(COVER).unwrap().expect("it gets the next number");
         assert!(cover.ends_with("dog-2.png") && std::fs::read(&cover).unwrap() == COVER, "{cover}");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"the original");
         std::fs::remove_file(cover).unwrap();
-        let by_default = Output { naming: Naming::Default, ..output("cat", Existing::Refuse) };
+        let default_named = ViewOutput { naming: OutputNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
         std::fs::remove_file(directory.path().join("cat.jpg")).unwrap();
         std::fs::write(directory.path().join("cat.png"), "cover").unwrap();
-        assert!(by_default.check(COVER).is_ok(), "the cover that an earlier refusal has left is replaced");
+        assert!(default_named.check(COVER).is_ok(), "the cover that an earlier refusal has left is replaced");
         std::fs::write(directory.path().join("cat.png"), "mine").unwrap();
-        assert!(by_default.check(COVER).is_ok(), "the picture gets the next number");
-        let by_name = Output::under_its_name(directory.path(), Existing::Refuse, &directory.path().join("locked.png"));
+        assert!(default_named.check(COVER).is_ok(), "the picture gets the next number");
+        let original_named = ViewOutput::with_original_name(
+            directory.path(),
+            OverwritePolicy::Refuse,
+            &directory.path().join("locked.png"),
+        );
         for name in ["holiday.jpg", "holiday-2.jpg"] {
-            let place = by_name.write(by_name.draft().unwrap(), b"\xff\xd8\xff", &released, COVER).unwrap();
-            assert_eq!(place.file(), Some(directory.path().join(name).as_path()));
+            let destination = original_named
+                .write(original_named.open_pending().unwrap(), b"\xff\xd8\xff", &view_key, COVER)
+                .unwrap();
+            assert_eq!(destination.file(), Some(directory.path().join(name).as_path()));
             std::fs::read(directory.path().join(name)).unwrap();
         }
-        drop(output("cow.jpg", Existing::Refuse).draft().unwrap());
+        drop(output("cow.jpg", OverwritePolicy::Refuse).open_pending().unwrap());
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 5, "an unfinished draft is deleted");
     }
 }

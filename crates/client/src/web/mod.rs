@@ -16,21 +16,21 @@ use actix_web::dev::{ServerHandle, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, Error, HttpResponse, HttpServer, web};
-use image_cloud_base::config::secrets::{SecretsError, random};
+use image_cloud_base::config::secrets::{SecretsError, random_bytes};
 
-const CODE: &str = "x-code";
+const ACCESS_CODE_HEADER: &str = "x-code";
 
 /// The number of subsequent ports to try if the requested one is in use.
-const PORTS: u16 = 20;
+const MAX_PORT_FALLBACKS: u16 = 20;
 
 /// The Content Security Policy: resources must come from this server, except that images may also use `blob:` and
 /// `data:` URLs.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
 /// A page's static assets.
 #[derive(Clone, Copy, Debug)]
-pub struct Files {
+pub struct PageAssets {
     /// `/`, which references `style.css` and `script.js`.
     pub html: &'static str,
     /// `/style.css`.
@@ -41,33 +41,33 @@ pub struct Files {
 
 /// Serves a page until dropped.
 #[derive(Debug)]
-pub struct Page {
+pub struct PageServer {
     /// The URL to open, including the access code.
     pub address: String,
     handle: ServerHandle,
 }
 
-impl Page {
+impl PageServer {
     /// Serves a page on loopback at `port`, falling back to the following ports if it is in use. Port 0 selects any
     /// free port. The routes that `api` adds are mounted under `/api/` and require the access code.
     ///
     /// # Errors
     /// Fails if no port is free or the system RNG is unavailable.
-    pub fn open<F>(port: u16, files: Files, api: F) -> io::Result<Page>
+    pub fn open<F>(port: u16, assets: PageAssets, api: F) -> io::Result<PageServer>
     where
         F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
     {
         let listener = listen(port)?;
-        let own = listener.local_addr()?;
-        let bytes: [u8; 16] = random().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
+        let local_address = listener.local_addr()?;
+        let bytes: [u8; 16] = random_bytes().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
         let code = data_encoding::HEXLOWER.encode(&bytes);
-        let access = web::Data::new(Access { port: own.port(), code: code.clone() });
+        let access = web::Data::new(AccessPolicy { port: local_address.port(), code: code.clone() });
         let app = move || {
-            let file = |text: &'static str, kind: &'static str| {
-                web::get().to(move || async move { HttpResponse::Ok().content_type(kind).body(text) })
+            let asset_route = |body: &'static str, content_type: &'static str| {
+                web::get().to(move || async move { HttpResponse::Ok().content_type(content_type).body(body) })
             };
             let headers = DefaultHeaders::new()
-                .add((header::CONTENT_SECURITY_POLICY, POLICY))
+                .add((header::CONTENT_SECURITY_POLICY, CSP))
                 .add((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
                 .add((header::REFERRER_POLICY, "no-referrer"))
                 .add((header::CACHE_CONTROL, "no-store"));
@@ -75,20 +75,20 @@ impl Page {
                 .app_data(access.clone())
                 .wrap(from_fn(require_same_origin))
                 .wrap(headers)
-                .route("/", file(files.html, "text/html; charset=utf-8"))
-                .route("/style.css", file(files.style, "text/css; charset=utf-8"))
-                .route("/script.js", file(files.script, "text/javascript; charset=utf-8"))
+                .route("/", asset_route(assets.html, "text/html; charset=utf-8"))
+                .route("/style.css", asset_route(assets.style, "text/css; charset=utf-8"))
+                .route("/script.js", asset_route(assets.script, "text/javascript; charset=utf-8"))
                 // Deny by default: this scope matches every other request, however its path is spelled.
                 .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(api.clone())))
         };
         let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
         tokio::spawn(server);
-        Ok(Page { address: format!("http://{own}/#{code}"), handle })
+        Ok(PageServer { address: format!("http://{local_address}/#{code}"), handle })
     }
 }
 
-impl Drop for Page {
+impl Drop for PageServer {
     fn drop(&mut self) {
         // Signal the server to stop, without waiting.
         drop(self.handle.stop(false));
@@ -96,33 +96,33 @@ impl Drop for Page {
 }
 
 fn listen(port: u16) -> io::Result<TcpListener> {
-    let ports = if port == 0 { 0..=0 } else { port..=port.saturating_add(PORTS) };
+    let ports = if port == 0 { 0..=0 } else { port..=port.saturating_add(MAX_PORT_FALLBACKS) };
     let mut error = io::Error::other("no port was tried");
     for port in ports {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             Ok(listener) => return Ok(listener),
-            Err(taken) => error = taken,
+            Err(bind_error) => error = bind_error,
         }
     }
     Err(error)
 }
 
-struct Access {
+struct AccessPolicy {
     port: u16,
     code: String,
 }
 
-impl Access {
+impl AccessPolicy {
     /// Rejects requests that may originate from another site.
     fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
-        let text = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
+        let header_value = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
+        let allowed_hosts = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
         // Prevents DNS rebinding: another site can point its own host name at this machine.
-        if !own.iter().any(|host| text(header::HOST) == Some(host.as_bytes())) {
+        if !allowed_hosts.iter().any(|host| header_value(header::HOST) == Some(host.as_bytes())) {
             return Err("unknown host name: open the address that the command printed");
         }
-        let is_own = |origin: &[u8]| own.iter().any(|host| origin == format!("http://{host}").as_bytes());
-        if !text(header::ORIGIN).is_none_or(is_own) {
+        let is_allowed = |origin: &[u8]| allowed_hosts.iter().any(|host| origin == format!("http://{host}").as_bytes());
+        if !header_value(header::ORIGIN).is_none_or(is_allowed) {
             return Err("cross-origin requests are not allowed");
         }
         Ok(())
@@ -130,7 +130,9 @@ impl Access {
 
     fn check_code(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         // Hashes are compared in constant time.
-        if headers.get(CODE).map(|code| blake3::hash(code.as_bytes())) != Some(blake3::hash(self.code.as_bytes())) {
+        if headers.get(ACCESS_CODE_HEADER).map(|code| blake3::hash(code.as_bytes()))
+            != Some(blake3::hash(self.code.as_bytes()))
+        {
             return Err("the access code is missing or outdated: open the address that the command printed");
         }
         Ok(())
@@ -138,7 +140,7 @@ impl Access {
 }
 
 async fn require_same_origin(
-    access: web::Data<Access>,
+    access: web::Data<AccessPolicy>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
@@ -146,7 +148,7 @@ async fn require_same_origin(
 }
 
 async fn require_code(
-    access: web::Data<Access>,
+    access: web::Data<AccessPolicy>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
@@ -154,11 +156,11 @@ async fn require_code(
 }
 
 async fn call_if_allowed(
-    verdict: Result<(), &'static str>,
+    check: Result<(), &'static str>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    match verdict {
+    match check {
         Ok(()) => Ok(next.call(request).await?.map_into_left_body()),
         Err(reason) => Ok(request.into_response(HttpResponse::Forbidden().body(reason)).map_into_right_body()),
     }
@@ -177,22 +179,25 @@ mod tests {
     }
 
     #[test]
-    fn only_the_printed_address_works() {
-        let access = Access { port: 7001, code: "abc".to_owned() };
-        let own = ("host", "127.0.0.1:7001");
-        for fields in [vec![own], vec![("host", "localhost:7001"), ("origin", "http://localhost:7001")]] {
+    fn foreign_origin_and_wrong_code_are_rejected() {
+        let access = AccessPolicy { port: 7001, code: "abc".to_owned() };
+        let host = ("host", "127.0.0.1:7001");
+        for fields in [vec![host], vec![("host", "localhost:7001"), ("origin", "http://localhost:7001")]] {
             assert_eq!(access.check_origin(&headers(&fields)), Ok(()));
         }
         for fields in [
             vec![],
             vec![("host", "127.0.0.1:7002")],
             vec![("host", "evil.example:7001")],
-            vec![own, ("origin", "http://evil.example")],
-            vec![own, ("origin", "null")],
+            vec![host, ("origin", "http://evil.example")],
+            vec![host, ("origin", "null")],
         ] {
             assert!(access.check_origin(&headers(&fields)).is_err(), "{fields:?}");
         }
-        assert_eq!(access.check_code(&headers(&[(CODE, "abc")])), Ok(()));
-        assert!(access.check_code(&headers(&[(CODE, "abd")])).is_err() && access.check_code(&headers(&[])).is_err());
+        assert_eq!(access.check_code(&headers(&[(ACCESS_CODE_HEADER, "abc")])), Ok(()));
+        assert!(
+            access.check_code(&headers(&[(ACCESS_CODE_HEADER, "abd")])).is_err()
+                && access.check_code(&headers(&[])).is_err()
+        );
     }
 }

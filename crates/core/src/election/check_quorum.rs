@@ -6,23 +6,23 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 use super::{Effect, Election};
 
 impl Election {
     /// Mutes or unmutes this node based on the number of reachable voters. A peer is reachable if it has sent a
     /// heartbeat since this process started and is not currently suspected.
-    pub(super) fn listen_for_majority(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+    pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
         let nodes = self.nodes();
-        let is_heard = |node| self.peer_reports.contains_key(node) && !self.suspected.contains_key(node);
-        let heard = nodes.iter().filter(|node| **node == self.me() || is_heard(node)).count();
-        let is_deaf = self.leads_in(self.raft.term) && heard < majority(nodes.len());
-        self.deaf_since = is_deaf.then(|| self.deaf_since.unwrap_or(now));
-        let is_cut_off = self.deaf_since.is_some_and(|since| now.since(since) >= self.patience_with_silence());
-        if is_cut_off != self.is_cut_off {
-            self.is_cut_off = is_cut_off;
-            effects.push(if is_cut_off { Effect::FallSilent } else { Effect::SpeakAgain });
+        let is_reachable = |node| self.peer_reports.contains_key(node) && !self.suspected.contains_key(node);
+        let reachable = nodes.iter().filter(|node| **node == self.local_id() || is_reachable(node)).count();
+        let lacks_quorum = self.is_leader_in(self.raft.term) && reachable < majority(nodes.len());
+        self.quorum_lost_at = lacks_quorum.then(|| self.quorum_lost_at.unwrap_or(now));
+        let is_partitioned = self.quorum_lost_at.is_some_and(|since| now.since(since) >= self.quorum_loss_timeout());
+        if is_partitioned != self.is_partitioned {
+            self.is_partitioned = is_partitioned;
+            effects.push(if is_partitioned { Effect::FallSilent } else { Effect::SpeakAgain });
         }
     }
 
@@ -30,8 +30,8 @@ impl Election {
     ///
     /// Suspecting a peer already takes one suspicion timeout, so the total is two suspicion timeouts or three round
     /// trips, whichever is longer. On a high-latency link, retransmitting a lost packet takes that long.
-    fn patience_with_silence(&self) -> Duration {
-        let suspicion = self.settings.suspicion;
-        suspicion.max((3 * self.round_trip).saturating_sub(suspicion))
+    fn quorum_loss_timeout(&self) -> Duration {
+        let suspicion_timeout = self.settings.suspicion;
+        suspicion_timeout.max((3 * self.round_trip).saturating_sub(suspicion_timeout))
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use image_cloud_base::id::{Load, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{
-    Campaign, Cause, ElectionMessage, ElectionResult, Finding, Heartbeat, RoundId,
+    CampaignKind, ElectionCause, ElectionMessage, ElectionResult, Heartbeat, ProbeVerdict, RoundId,
 };
 use image_cloud_base::protocol::status::{Leadership, NodeState};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 /// The Raft state relevant to the election. The Raft adapter reports it on every change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,7 +48,7 @@ pub enum Input {
     Suspected {
         node: NodeId,
         /// How the failure was detected.
-        cause: Cause,
+        cause: ElectionCause,
     },
     /// The failure detector no longer suspects a node.
     Trusted {
@@ -67,7 +67,7 @@ pub enum Input {
         /// The probed node.
         node: NodeId,
         /// The probe verdict.
-        finding: Finding,
+        finding: ProbeVerdict,
     },
     /// A message from a peer.
     Received {
@@ -85,7 +85,7 @@ pub enum Input {
     /// This node is about to be removed from the membership and must step down if it is leader before `until`.
     GiveUpLead {
         /// When the node may lead again if no other node has taken over.
-        until: Moment,
+        until: MonotonicTime,
     },
     /// Disk stall report for the Raft log.
     Disk {
@@ -132,7 +132,7 @@ pub enum Effect {
     /// Start a single Raft campaign. The election state machine schedules any retries.
     Campaign {
         /// The campaign type.
-        campaign: Campaign,
+        campaign: CampaignKind,
         /// This node's term before the campaign. [`Input::CampaignRefused`] must echo it.
         term: Term,
         /// The leadership that was found vacant.
@@ -146,7 +146,7 @@ pub enum Effect {
         to: MemberId,
         /// The term in which this node is leader.
         term: Term,
-        cause: Cause,
+        cause: ElectionCause,
         /// Whether to wait for in-flight entries to reach the target. `false` if replication is stalled.
         with_entries: bool,
     },
@@ -157,7 +157,7 @@ pub enum Effect {
         from: Leadership,
         /// The new leader.
         to: NodeId,
-        cause: Cause,
+        cause: ElectionCause,
         /// Duration of the transfer.
         took: Duration,
     },

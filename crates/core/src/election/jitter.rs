@@ -15,7 +15,7 @@ impl Jitter {
 
     /// Returns a random duration below `limit`, with microsecond granularity. Returns zero if `limit` is less than a
     /// microsecond.
-    pub fn below(&mut self, limit: Duration) -> Duration {
+    pub fn sample_below(&mut self, limit: Duration) -> Duration {
         let limit = limit.as_micros() as u64;
         if limit == 0 {
             return Duration::ZERO;

@@ -4,96 +4,98 @@
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::election::{Cause, ElectionMessage, ElectionResult};
-use image_cloud_base::protocol::membership::NEARLY_CAUGHT_UP;
+use image_cloud_base::protocol::election::{ElectionCause, ElectionMessage, ElectionResult};
+use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
 use image_cloud_base::protocol::status::Leadership;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, Election, Rule};
+use super::{Effect, Election, ElectionRule};
 
 /// An in-progress leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct HandOver {
+pub(super) struct LeadershipTransfer {
     pub to: MemberId,
     /// The term of this node's leadership.
     pub term: Term,
-    cause: Cause,
+    cause: ElectionCause,
     /// The election that this transfer completes, if any. Its result is published when the transfer finishes.
     result: Option<ElectionResult>,
-    stage: Stage,
+    stage: TransferStage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Stage {
+enum TransferStage {
     /// Waiting for the target to catch up, with a deadline.
-    CatchingUp { until: Moment },
+    CatchingUp { until: MonotonicTime },
     /// The transfer has been requested from Raft.
-    Asked { since: Moment },
+    Requested { since: MonotonicTime },
 }
 
 /// A coordinator's notice that it is about to transfer leadership to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Offer {
+pub(super) struct TransferNotice {
     pub from: Leadership,
-    pub cause: Cause,
-    pub at: Moment,
+    pub cause: ElectionCause,
+    pub received_at: MonotonicTime,
 }
 
 impl Election {
     /// E1: makes the election winner wait for the less loaded node to catch up.
-    pub(super) fn prepare_hand_over(&mut self, now: Moment, to: MemberId, result: ElectionResult) {
-        let (term, cause) = (result.coordinator.term, Cause::HandOver);
-        let stage = Stage::CatchingUp { until: now + self.settings.catch_up };
-        self.hand_over = Some(HandOver { to, term, cause, result: Some(result), stage });
+    pub(super) fn prepare_transfer(&mut self, now: MonotonicTime, to: MemberId, result: ElectionResult) {
+        let (term, cause) = (result.coordinator.term, ElectionCause::HandOver);
+        let stage = TransferStage::CatchingUp { until: now + self.settings.catch_up };
+        self.transfer = Some(LeadershipTransfer { to, term, cause, result: Some(result), stage });
     }
 
     /// E4: starts an immediate transfer to a caught-up node.
-    pub(super) fn begin_hand_over(
+    pub(super) fn start_transfer(
         &mut self,
-        now: Moment,
+        now: MonotonicTime,
         to: MemberId,
         term: Term,
-        cause: Cause,
+        cause: ElectionCause,
         effects: &mut Vec<Effect>,
     ) {
-        let leadership = Leadership { term, node: self.me() };
+        let leadership = Leadership { term, node: self.local_id() };
         effects.push(Effect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
-        let with_entries = !self.confirms_nothing();
+        let with_entries = !self.is_replication_stalled();
         effects.push(Effect::HandOver { to, term, cause, with_entries });
-        self.hand_over = Some(HandOver { to, term, cause, result: None, stage: Stage::Asked { since: now } });
+        self.transfer =
+            Some(LeadershipTransfer { to, term, cause, result: None, stage: TransferStage::Requested { since: now } });
     }
 
-    pub(super) fn continue_hand_over(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let Some(hand_over) = &self.hand_over else { return };
-        let (to, term, cause, stage) = (hand_over.to, hand_over.term, hand_over.cause, hand_over.stage);
-        let successor = self.latest.filter(|latest| latest.term > term);
-        let is_leader = self.leads_in(term);
+    pub(super) fn advance_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        let Some(transfer) = &self.transfer else { return };
+        let (to, term, cause, stage) = (transfer.to, transfer.term, transfer.cause, transfer.stage);
+        let successor = self.latest_leadership.filter(|latest| latest.term > term);
+        let is_leader = self.is_leader_in(term);
         match stage {
-            Stage::CatchingUp { until } => {
-                let is_hopeless = !is_leader || self.suspected.contains_key(&to.node) || self.must_leave(now).is_some();
-                if successor.is_some() || is_hopeless || now >= until {
-                    self.finish_hand_over(now, None, effects);
+            TransferStage::CatchingUp { until } => {
+                let should_abort =
+                    !is_leader || self.suspected.contains_key(&to.node) || self.step_down_cause(now).is_some();
+                if successor.is_some() || should_abort || now >= until {
+                    self.finish_transfer(now, None, effects);
                 } else if self.has_caught_up(to) {
                     effects.push(Effect::HandOver { to, term, cause, with_entries: true });
-                    self.hand_over = self
-                        .hand_over
-                        .take()
-                        .map(|hand_over| HandOver { stage: Stage::Asked { since: now }, ..hand_over });
+                    self.transfer = self.transfer.take().map(|transfer| LeadershipTransfer {
+                        stage: TransferStage::Requested { since: now },
+                        ..transfer
+                    });
                 }
             }
-            Stage::Asked { since } => match successor {
+            TransferStage::Requested { since } => match successor {
                 Some(successor) => {
-                    let took = now.since(since);
-                    self.finish_hand_over(now, (successor.node == to.node).then_some(took), effects);
+                    let elapsed = now.since(since);
+                    self.finish_transfer(now, (successor.node == to.node).then_some(elapsed), effects);
                 }
                 None if now.since(since) >= self.settings.hand_over => {
                     if is_leader {
-                        self.stuck = Some(term);
-                        let text =
+                        self.stuck_transfer_term = Some(term);
+                        let message =
                             format!("the hand-over to node {} did not come off: another election is called", to.node);
-                        self.alarm(now, text, effects);
+                        self.raise_alarm(now, message, effects);
                     }
-                    self.finish_hand_over(now, None, effects);
+                    self.finish_transfer(now, None, effects);
                 }
                 None => {}
             },
@@ -101,64 +103,85 @@ impl Election {
     }
 
     /// Handles a transfer that Raft rejected because the target is not ready. This node remains leader.
-    pub(super) fn hand_over_refused(&mut self, now: Moment, term: Term, why: String, effects: &mut Vec<Effect>) {
+    pub(super) fn handle_transfer_rejected(
+        &mut self,
+        now: MonotonicTime,
+        term: Term,
+        reason: String,
+        effects: &mut Vec<Effect>,
+    ) {
         // A rejection that arrives after the timeout finds this node marked as stuck. Clear the mark, because Raft
         // never started the transfer.
-        self.stuck.take_if(|stuck| *stuck == term);
-        let is_asked = |hand_over: &&HandOver| hand_over.term == term && matches!(hand_over.stage, Stage::Asked { .. });
-        let Some(to) = self.hand_over.as_ref().filter(is_asked).map(|hand_over| hand_over.to) else { return };
-        effects.push(Effect::HandOverRefused { to: to.node, term, why });
-        self.balance.declined(now + self.settings.back_off, to.node);
-        self.finish_hand_over(now, None, effects);
+        self.stuck_transfer_term.take_if(|stuck_term| *stuck_term == term);
+        let is_in_flight = |transfer: &&LeadershipTransfer| {
+            transfer.term == term && matches!(transfer.stage, TransferStage::Requested { .. })
+        };
+        let Some(to) = self.transfer.as_ref().filter(is_in_flight).map(|transfer| transfer.to) else { return };
+        effects.push(Effect::HandOverRefused { to: to.node, term, why: reason });
+        self.transfer_policy.record_rejection(now + self.settings.back_off, to.node);
+        self.finish_transfer(now, None, effects);
     }
 
     /// Whether `member` has all committed entries and an entry from this leader's term. By log matching, the latter
     /// proves that all earlier entries match.
     pub(super) fn has_caught_up(&self, member: MemberId) -> bool {
-        self.lacks_at_most(0, member)
+        self.is_lag_within(0, member)
     }
 
     /// Whether `member` is caught up except for in-flight entries. Under write load, followers trail the leader by a
     /// few milliseconds.
     pub(super) fn has_nearly_caught_up(&self, member: MemberId) -> bool {
-        self.lacks_at_most(NEARLY_CAUGHT_UP, member)
+        self.is_lag_within(MAX_CATCH_UP_LAG, member)
     }
 
-    fn lacks_at_most(&self, entries: u64, member: MemberId) -> bool {
-        let is_close = self
+    fn is_lag_within(&self, max_lag: u64, member: MemberId) -> bool {
+        let is_within_limit = self
             .raft
             .matched
             .get(&member)
-            .is_some_and(|matched| matched.term == self.raft.term && matched.length + entries >= self.raft.commit);
-        is_close || !self.keeps(Rule::HandOverToCaughtUp)
+            .is_some_and(|matched| matched.term == self.raft.term && matched.length + max_lag >= self.raft.commit);
+        is_within_limit || !self.enforces(ElectionRule::HandOverToCaughtUp)
     }
 
-    /// Finishes the transfer. `success` is its duration if the target became leader.
-    pub(super) fn finish_hand_over(&mut self, now: Moment, success: Option<Duration>, effects: &mut Vec<Effect>) {
-        let Some(HandOver { to, term, cause, result, .. }) = self.hand_over.take() else { return };
-        self.balance.rest_until(now + self.settings.hand_over_cool_down);
-        match (result, success) {
-            (Some(mut result), success) => {
-                result.handed_over_to = success.map(|_| to.node);
+    /// Finishes the transfer. `completed_in` is its duration if the target became leader.
+    pub(super) fn finish_transfer(
+        &mut self,
+        now: MonotonicTime,
+        completed_in: Option<Duration>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(LeadershipTransfer { to, term, cause, result, .. }) = self.transfer.take() else { return };
+        self.transfer_policy.extend_cooldown(now + self.settings.hand_over_cool_down);
+        match (result, completed_in) {
+            (Some(mut result), completed_in) => {
+                result.handed_over_to = completed_in.map(|_| to.node);
                 effects.push(Effect::Decided(result));
             }
-            (None, Some(took)) => {
-                let from = Leadership { term, node: self.me() };
-                effects.push(Effect::HandedOver { from, to: to.node, cause, took });
+            (None, Some(elapsed)) => {
+                let from = Leadership { term, node: self.local_id() };
+                effects.push(Effect::HandedOver { from, to: to.node, cause, took: elapsed });
             }
             (None, None) => {}
         }
     }
 
     /// Records a coordinator's notice of an upcoming transfer to this node, and its cause.
-    pub(super) fn offered(&mut self, now: Moment, from: MemberId, leadership: Leadership, cause: Cause) {
-        if leadership.node == from.node && cause.is_hand_over() {
-            self.offer = Some(Offer { from: leadership, cause, at: now });
+    pub(super) fn handle_transfer_notice(
+        &mut self,
+        now: MonotonicTime,
+        from: MemberId,
+        leadership: Leadership,
+        cause: ElectionCause,
+    ) {
+        if leadership.node == from.node && cause.is_leadership_transfer() {
+            self.transfer_notice = Some(TransferNotice { from: leadership, cause, received_at: now });
         }
     }
 
     /// Whether this node is leader but Raft rejects writes because it is still waiting for a failed transfer.
-    pub(super) fn is_stuck(&self) -> bool {
-        self.stuck.is_some_and(|term| self.leads_in(term) && self.latest.is_none_or(|latest| latest.term <= term))
+    pub(super) fn is_transfer_stuck(&self) -> bool {
+        self.stuck_transfer_term.is_some_and(|term| {
+            self.is_leader_in(term) && self.latest_leadership.is_none_or(|latest| latest.term <= term)
+        })
     }
 }

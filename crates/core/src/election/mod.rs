@@ -117,21 +117,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::{Load, MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{Cause, ElectionMessage, Heartbeat, RoundId, Standing};
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionCause, ElectionMessage, Heartbeat, RoundId};
 use image_cloud_base::protocol::status::{Leadership, NodeState};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 pub use interface::{Effect, Input, NativeElections, RaftView};
-pub use settings::{FirstStart, Rule, Settings, Strategy};
+pub use settings::{BootstrapMode, ElectionRule, Settings, Strategy};
 
-use campaign::{Campaigns, Candidacy};
-use dead_man_switch::DeadMan;
-use eligibility::Belonging;
+use campaign::{CampaignHistory, Candidacy};
+use dead_man_switch::DeadManSwitch;
+use eligibility::Eligibility;
 use jitter::Jitter;
-use leadership_transfer::{HandOver, Offer};
-use rebalance::Balance;
-use respond::Answer;
-use round::{Calls, Round, Stage};
+use leadership_transfer::{LeadershipTransfer, TransferNotice};
+use rebalance::TransferPolicy;
+use respond::RoundResponse;
+use round::{Round, RoundScheduler, RoundStage};
 
 /// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -142,50 +142,50 @@ pub struct Election {
     state: NodeState,
     raft: RaftView,
     /// The latest leadership known to have been confirmed, even if it is now vacant.
-    latest: Option<Leadership>,
+    latest_leadership: Option<Leadership>,
     /// The coordinator last published by `CoordinatorConfirmed`, or `None` after `CoordinatorLost`.
     published: Option<Leadership>,
     suspected: BTreeMap<NodeId, Suspicion>,
     peer_reports: BTreeMap<NodeId, PeerReport>,
-    membership: Belonging,
-    calls: Calls,
+    eligibility: Eligibility,
+    scheduler: RoundScheduler,
     round: Option<Round>,
     /// This node's response to the latest round of each initiator, including itself.
-    answers: BTreeMap<NodeId, Answer>,
+    responses: BTreeMap<NodeId, RoundResponse>,
     candidacy: Option<Candidacy>,
     /// A candidacy that timed out, but whose votes may still be in flight.
-    expired: Option<Candidacy>,
+    expired_candidacy: Option<Candidacy>,
     /// This node's campaigns for the most recent vacancy. Further campaigns for that vacancy must wait for the backoff.
-    campaigns: Option<Campaigns>,
+    campaign_history: Option<CampaignHistory>,
     /// The last term in which this node announced itself.
-    announced: Term,
-    hand_over: Option<HandOver>,
-    balance: Balance,
+    announced_term: Term,
+    transfer: Option<LeadershipTransfer>,
+    transfer_policy: TransferPolicy,
     /// The latest notice of a leadership transfer to this node.
-    offer: Option<Offer>,
+    transfer_notice: Option<TransferNotice>,
     /// Time that the local disk has spent syncing without completing an fsync.
-    disk_waits: Duration,
+    pending_sync_time: Duration,
     /// Time that an entry sent by this leader has waited for a quorum acknowledgment.
-    unconfirmed: Duration,
+    unacked_time: Duration,
     /// Until this time, the node steps down whenever it is leader, because it is being removed from the membership.
-    must_not_lead_until: Moment,
+    step_down_until: MonotonicTime,
     /// The term in which a transfer failed, leaving this node as a leader that rejects writes.
-    stuck: Option<Term>,
+    stuck_transfer_term: Option<Term>,
     /// When this leader lost contact with a quorum.
-    deaf_since: Option<Moment>,
+    quorum_lost_at: Option<MonotonicTime>,
     /// Whether this leader has been without a quorum for too long and is muted (E8).
-    is_cut_off: bool,
+    is_partitioned: bool,
     /// The latest round-trip time to a peer.
     round_trip: Duration,
-    dead_man: DeadMan,
-    last_alarm: Option<Moment>,
+    dead_man_switch: DeadManSwitch,
+    last_alarm_at: Option<MonotonicTime>,
 }
 
 /// Why and since when a peer is suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Suspicion {
-    cause: Cause,
-    since: Moment,
+    cause: ElectionCause,
+    since: MonotonicTime,
 }
 
 /// The election-related fields of a peer's latest heartbeat.
@@ -195,7 +195,7 @@ struct PeerReport {
     load: Load,
     state: NodeState,
     last_log: image_cloud_base::id::LogPosition,
-    disk_waits: Duration,
+    pending_sync_time: Duration,
 }
 
 /// This node's current election phase.
@@ -221,7 +221,7 @@ pub struct Nomination<'a> {
     pub round: RoundId,
     pub nominee: NodeId,
     /// The frozen standings of the round, in rank order.
-    pub standings: &'a [Standing],
+    pub standings: &'a [CandidateStatus],
 }
 
 impl Election {
@@ -233,158 +233,170 @@ impl Election {
             load: Load::default(),
             state: NodeState::Recovering,
             raft: RaftView::default(),
-            latest: None,
+            latest_leadership: None,
             published: None,
             suspected: BTreeMap::new(),
             peer_reports: BTreeMap::new(),
-            membership: Belonging::at_start(settings.first_start),
-            calls: Calls::numbered_from(seed, &settings),
+            eligibility: Eligibility::initial(settings.first_start),
+            scheduler: RoundScheduler::from_seed(seed, &settings),
             round: None,
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             candidacy: None,
-            expired: None,
-            campaigns: None,
-            announced: Term(0),
-            hand_over: None,
-            balance: Balance::default(),
-            offer: None,
-            disk_waits: Duration::ZERO,
-            unconfirmed: Duration::ZERO,
-            must_not_lead_until: Moment::default(),
-            stuck: None,
-            deaf_since: None,
-            is_cut_off: false,
+            expired_candidacy: None,
+            campaign_history: None,
+            announced_term: Term(0),
+            transfer: None,
+            transfer_policy: TransferPolicy::default(),
+            transfer_notice: None,
+            pending_sync_time: Duration::ZERO,
+            unacked_time: Duration::ZERO,
+            step_down_until: MonotonicTime::default(),
+            stuck_transfer_term: None,
+            quorum_lost_at: None,
+            is_partitioned: false,
             round_trip: Duration::ZERO,
-            dead_man: DeadMan::default(),
-            last_alarm: None,
+            dead_man_switch: DeadManSwitch::default(),
+            last_alarm_at: None,
             settings,
         }
     }
 
     /// Processes one input at `now` and returns the effects to execute, in order.
-    pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.handle(now, input, &mut effects);
-        self.listen_for_majority(now, &mut effects);
-        if self.takes_part() {
-            self.confirm(now, &mut effects);
+        self.check_quorum(now, &mut effects);
+        if self.is_participating() {
+            self.announce_if_leader(now, &mut effects);
             self.publish_coordinator(now, &mut effects);
-            self.continue_hand_over(now, &mut effects);
-            self.continue_candidacy(now, &mut effects);
-            self.continue_round(now, &mut effects);
-            self.consider_hand_over(now, &mut effects);
-            self.call_if_vacant(now, &mut effects);
+            self.advance_transfer(now, &mut effects);
+            self.advance_candidacy(now, &mut effects);
+            self.advance_round(now, &mut effects);
+            self.maybe_transfer_leadership(now, &mut effects);
+            self.start_round_if_vacant(now, &mut effects);
         } else {
             self.publish_coordinator(now, &mut effects);
         }
-        self.watch_dead_man(now, &mut effects);
+        self.check_dead_man_switch(now, &mut effects);
         effects
     }
 
-    fn handle(&mut self, now: Moment, input: Input, effects: &mut Vec<Effect>) {
+    fn handle(&mut self, now: MonotonicTime, input: Input, effects: &mut Vec<Effect>) {
         match input {
             Input::Tick => {}
-            Input::Raft(view) => self.raft_changed(now, view),
-            Input::Own { load, state } => self.own_changed(now, load, state, effects),
+            Input::Raft(view) => self.handle_raft_update(now, view),
+            Input::Own { load, state } => self.handle_local_update(now, load, state, effects),
             Input::Suspected { node, cause } => {
                 self.suspected.entry(node).or_insert(Suspicion { cause, since: now });
             }
             Input::Trusted { node } => {
                 self.suspected.remove(&node);
-                self.renew_quick_retries();
-                self.take_back_findings(node);
+                self.reset_quick_retries();
+                self.clear_verdicts(node);
             }
-            Input::Heartbeat(heartbeat) if self.takes_part() => self.heard(now, heartbeat, effects),
-            Input::Learned(leadership) if self.takes_part() => self.learn(leadership),
-            Input::Found { round, node, finding } if self.takes_part() => {
-                self.take_finding(now, round, node, finding, effects);
+            Input::Heartbeat(heartbeat) if self.is_participating() => self.handle_heartbeat(now, heartbeat, effects),
+            Input::Learned(leadership) if self.is_participating() => self.observe_leadership(leadership),
+            Input::Found { round, node, finding: verdict } if self.is_participating() => {
+                self.handle_probe_verdict(now, round, node, verdict, effects);
             }
-            Input::Received { from, message } if self.takes_part() => self.receive(now, from, message, effects),
-            Input::Disk { waits } => self.disk_waits = waits,
-            Input::Entries { unconfirmed } => self.unconfirmed = unconfirmed,
+            Input::Received { from, message } if self.is_participating() => {
+                self.handle_message(now, from, message, effects)
+            }
+            Input::Disk { waits } => self.pending_sync_time = waits,
+            Input::Entries { unconfirmed } => self.unacked_time = unconfirmed,
             Input::RoundTrip(round_trip) => self.round_trip = round_trip,
-            Input::NotAMember => self.shut_out(effects),
-            Input::OldCopy { why } => self.keep_out(why, effects),
-            Input::GiveUpLead { until } => self.must_not_lead_until = until,
-            Input::HandOverRefused { term, why } => self.hand_over_refused(now, term, why, effects),
-            Input::CampaignRefused { term, why } => self.refused(now, term, why, effects),
+            Input::NotAMember => self.exclude_non_member(effects),
+            Input::OldCopy { why: reason } => self.exclude_stale_data(reason, effects),
+            Input::GiveUpLead { until } => self.step_down_until = until,
+            Input::HandOverRefused { term, why: reason } => self.handle_transfer_rejected(now, term, reason, effects),
+            Input::CampaignRefused { term, why: reason } => self.handle_campaign_rejected(now, term, reason, effects),
             Input::Heartbeat(_) | Input::Learned(_) | Input::Found { .. } | Input::Received { .. } => {}
         }
     }
 
-    fn own_changed(&mut self, now: Moment, load: Load, state: NodeState, effects: &mut Vec<Effect>) {
+    fn handle_local_update(&mut self, now: MonotonicTime, load: Load, state: NodeState, effects: &mut Vec<Effect>) {
         self.load = load;
         if self.state == NodeState::Failed && state != NodeState::Failed {
             self.back_off(now);
-            self.dead_man.begin_anew();
+            self.dead_man_switch.reset_timer();
         }
         self.state = state;
         if state == NodeState::Failed {
             self.round = None;
             self.candidacy = None;
-            self.expired = None;
-            self.finish_hand_over(now, None, effects);
-            self.answers.clear();
+            self.expired_candidacy = None;
+            self.finish_transfer(now, None, effects);
+            self.responses.clear();
         }
     }
 
-    fn heard(&mut self, now: Moment, heartbeat: Heartbeat, effects: &mut Vec<Effect>) {
+    fn handle_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat, effects: &mut Vec<Effect>) {
         let Heartbeat { member, load, state, last_log, coordinator, disk_waits_ms, .. } = heartbeat;
-        let disk_waits = Duration::from_millis(disk_waits_ms.into());
-        if member.node != self.me() && self.counts(member) {
-            self.peer_reports.insert(member.node, PeerReport { member, load, state, last_log, disk_waits });
+        let pending_sync_time = Duration::from_millis(disk_waits_ms.into());
+        if member.node != self.local_id() && self.is_participant(member) {
+            self.peer_reports.insert(member.node, PeerReport { member, load, state, last_log, pending_sync_time });
             if let Some(leadership) = coordinator {
-                self.learn(leadership);
+                self.observe_leadership(leadership);
             }
-            self.ask_newcomer(now, member.node, effects);
+            self.query_late_node(now, member.node, effects);
         }
     }
 
-    fn receive(&mut self, now: Moment, from: MemberId, message: ElectionMessage, effects: &mut Vec<Effect>) {
-        if !self.counts(from) {
+    fn handle_message(
+        &mut self,
+        now: MonotonicTime,
+        from: MemberId,
+        message: ElectionMessage,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.is_participant(from) {
             return;
         }
         match message {
-            ElectionMessage::LoadQuery { round, vacancy, .. } => self.queried(now, from, round, vacancy, effects),
-            ElectionMessage::LoadResponse { round, standing, latest, voters } => {
-                self.answered(from, round, standing, latest, voters, effects);
+            ElectionMessage::LoadQuery { round, vacancy, .. } => {
+                self.handle_load_query(now, from, round, vacancy, effects)
             }
-            ElectionMessage::Election { .. } => self.nominated(now, from, message, effects),
-            ElectionMessage::Ok { round } => self.agreed(from, round),
-            ElectionMessage::Coordinator { leadership, .. } => self.announced_by(from, leadership),
-            ElectionMessage::HandingOver { leadership, cause } => self.offered(now, from, leadership, cause),
+            ElectionMessage::LoadResponse { round, standing, latest, voters } => {
+                self.handle_load_response(from, round, standing, latest, voters, effects);
+            }
+            ElectionMessage::Election { .. } => self.handle_nomination(now, from, message, effects),
+            ElectionMessage::Ok { round } => self.handle_nomination_ack(from, round),
+            ElectionMessage::Coordinator { leadership, .. } => self.handle_announcement(from, leadership),
+            ElectionMessage::HandingOver { leadership, cause } => {
+                self.handle_transfer_notice(now, from, leadership, cause)
+            }
         }
     }
 
     /// Sends a message. Messages to this node are handled inline, so that an initiator that nominates itself follows
     /// the same code path.
-    fn post(&mut self, now: Moment, to: NodeId, message: ElectionMessage, effects: &mut Vec<Effect>) {
-        if to == self.me() {
-            self.receive(now, self.settings.me, message, effects);
+    fn send(&mut self, now: MonotonicTime, to: NodeId, message: ElectionMessage, effects: &mut Vec<Effect>) {
+        if to == self.local_id() {
+            self.handle_message(now, self.settings.me, message, effects);
         } else {
             effects.push(Effect::Send { to, message });
         }
     }
 
     /// Raises an operator alarm. Rate-limited to one per second; excess alarms are dropped.
-    fn alarm(&mut self, now: Moment, text: String, effects: &mut Vec<Effect>) {
-        if self.last_alarm.is_none_or(|last| now.since(last) >= REPORT_INTERVAL) {
-            self.last_alarm = Some(now);
-            effects.push(Effect::Alarm(text));
+    fn raise_alarm(&mut self, now: MonotonicTime, message: String, effects: &mut Vec<Effect>) {
+        if self.last_alarm_at.is_none_or(|last| now.since(last) >= REPORT_INTERVAL) {
+            self.last_alarm_at = Some(now);
+            effects.push(Effect::Alarm(message));
         }
     }
 
-    fn me(&self) -> NodeId {
+    fn local_id(&self) -> NodeId {
         self.settings.me.node
     }
 
     fn peers(&self) -> Vec<NodeId> {
-        self.nodes().into_iter().filter(|node| *node != self.me()).collect()
+        self.nodes().into_iter().filter(|node| *node != self.local_id()).collect()
     }
 
     /// Returns the election participants: all configured nodes before bootstrap, and the voters afterward.
     fn nodes(&self) -> Vec<NodeId> {
-        if self.is_before_first_start() {
+        if self.is_uninitialized() {
             return self.settings.nodes.clone();
         }
         let mut nodes: Vec<NodeId> = self.raft.voters.iter().map(|voter| voter.node).collect();
@@ -394,8 +406,8 @@ impl Election {
     }
 
     /// Whether messages from `member` are accepted. If a node has two incarnations, only the voter is accepted.
-    fn counts(&self, member: MemberId) -> bool {
-        if self.is_before_first_start() {
+    fn is_participant(&self, member: MemberId) -> bool {
+        if self.is_uninitialized() {
             self.settings.nodes.contains(&member.node)
         } else {
             self.raft.voters.contains(&member)
@@ -404,34 +416,34 @@ impl Election {
 
     /// Whether `rule` is enforced. Always `true`, except in mutation tests that disable a rule to verify that the
     /// violation is detected.
-    fn keeps(&self, rule: Rule) -> bool {
+    fn enforces(&self, rule: ElectionRule) -> bool {
         !self.settings.broken.contains(&rule)
     }
 
-    fn takes_part(&self) -> bool {
-        self.state != NodeState::Failed && !self.is_outsider()
+    fn is_participating(&self) -> bool {
+        self.state != NodeState::Failed && !self.is_excluded()
     }
 
     /// Returns the confirmed coordinator, if it belongs to the latest known term and is not suspected.
     pub fn coordinator(&self) -> Option<Leadership> {
-        self.latest.filter(|latest| {
+        self.latest_leadership.filter(|latest| {
             let in_latest_term = latest.term >= self.raft.term;
-            let in_office = if latest.node == self.me() {
-                self.leads_in(latest.term) && !self.is_cut_off
+            let is_serving = if latest.node == self.local_id() {
+                self.is_leader_in(latest.term) && !self.is_partitioned
             } else {
                 !self.suspected.contains_key(&latest.node)
             };
-            in_latest_term && in_office
+            in_latest_term && is_serving
         })
     }
 
     /// Returns this node's current election phase.
     pub fn phase(&self) -> Phase {
-        match (&self.candidacy, &self.hand_over, &self.round) {
+        match (&self.candidacy, &self.transfer, &self.round) {
             (Some(candidacy), _, _) => candidacy.phase(),
             (None, Some(_), _) => Phase::HandingOver,
-            (None, None, Some(Round { stage: Stage::Asking, .. })) => Phase::Calling,
-            (None, None, Some(Round { stage: Stage::Nominated(_), .. })) => Phase::Nominated,
+            (None, None, Some(Round { stage: RoundStage::Querying, .. })) => Phase::Calling,
+            (None, None, Some(Round { stage: RoundStage::Nominated(_), .. })) => Phase::Nominated,
             (None, None, None) => Phase::Idle,
         }
     }
@@ -444,7 +456,7 @@ impl Election {
     /// Returns the nomination in this node's own round, if it has one. Used only by the model checker.
     pub fn nomination(&self) -> Option<Nomination<'_>> {
         let round = self.round.as_ref()?;
-        let Stage::Nominated(stage) = &round.stage else { return None };
+        let RoundStage::Nominated(stage) = &round.stage else { return None };
         Some(Nomination { round: round.id, nominee: stage.nominee, standings: &stage.ranked })
     }
 }

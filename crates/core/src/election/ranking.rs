@@ -3,51 +3,51 @@
 use std::cmp::Ordering;
 
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::{Campaign, Finding, Standing};
+use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ProbeVerdict};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 
 /// Tally of the voters' probe verdicts in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Evidence {
+pub struct VerdictTally {
     /// Voters that responded.
-    pub answered: usize,
+    pub responded: usize,
     /// Voters that reported the coordinator as gone.
     pub gone: usize,
     /// Voters without a working coordinator: it is gone, its Raft is unresponsive, or none is known.
-    pub without: usize,
-    majority: usize,
+    pub leaderless: usize,
+    quorum: usize,
 }
 
-impl Evidence {
+impl VerdictTally {
     /// Tallies the voters' responses. Responses from non-voters are ignored.
-    pub fn of(standings: &[Standing], voters: &[MemberId]) -> Self {
-        let findings: Vec<Finding> = standings
+    pub fn from_standings(standings: &[CandidateStatus], voters: &[MemberId]) -> Self {
+        let verdicts: Vec<ProbeVerdict> = standings
             .iter()
             .filter(|standing| voters.contains(&standing.member))
             .map(|standing| standing.finding)
             .collect();
-        Evidence {
-            answered: findings.len(),
-            gone: findings.iter().filter(|finding| **finding == Finding::Gone).count(),
-            without: findings.iter().filter(|finding| **finding != Finding::Alive).count(),
-            majority: majority(voters.len()),
+        VerdictTally {
+            responded: verdicts.len(),
+            gone: verdicts.iter().filter(|verdict| **verdict == ProbeVerdict::Gone).count(),
+            leaderless: verdicts.iter().filter(|verdict| **verdict != ProbeVerdict::Alive).count(),
+            quorum: majority(voters.len()),
         }
     }
 
     /// Whether enough voters responded for an election to succeed.
-    pub fn is_from_majority(self) -> bool {
-        self.answered >= self.majority
+    pub fn has_quorum(self) -> bool {
+        self.responded >= self.quorum
     }
 
     /// Returns the campaign type permitted for a nominee with the given verdict (E3), if any. The transfer path
     /// requires that both the nominee and a quorum report the coordinator as gone. Pre-vote requires a quorum without a
     /// working coordinator.
-    pub fn campaign(self, finding: Finding) -> Option<Campaign> {
-        if self.gone >= self.majority && finding == Finding::Gone {
-            Some(Campaign::AgreedDeath)
-        } else if self.without >= self.majority {
-            Some(Campaign::PreVote)
+    pub fn permitted_campaign(self, verdict: ProbeVerdict) -> Option<CampaignKind> {
+        if self.gone >= self.quorum && verdict == ProbeVerdict::Gone {
+            Some(CampaignKind::AgreedDeath)
+        } else if self.leaderless >= self.quorum {
+            Some(CampaignKind::PreVote)
         } else {
             None
         }
@@ -56,52 +56,56 @@ impl Evidence {
 
 /// Whether the candidate's log is at least as up to date as the logs of a majority of all voters, including itself
 /// (E1). Otherwise Raft cannot elect it, even if it is only one entry behind.
-pub fn is_electable(candidate: &Standing, standings: &[Standing], voters: &[MemberId]) -> bool {
-    let covered = standings
+pub fn is_electable(candidate: &CandidateStatus, standings: &[CandidateStatus], voters: &[MemberId]) -> bool {
+    let not_ahead = standings
         .iter()
         .filter(|standing| voters.contains(&standing.member) && standing.last_log <= candidate.last_log)
         .count();
-    voters.contains(&candidate.member) && covered >= majority(voters.len())
+    voters.contains(&candidate.member) && not_ahead >= majority(voters.len())
 }
 
 /// Returns the index of `node` in the preference list (lower is better). Unlisted nodes tie for last.
-pub fn preference(prefer: &[NodeId], node: NodeId) -> usize {
+pub fn preference_rank(prefer: &[NodeId], node: NodeId) -> usize {
     prefer.iter().position(|preferred| *preferred == node).unwrap_or(prefer.len())
 }
 
 /// Sorts standings by rank: electable first, then Active before Recovering (E5), then preference order, then lowest
 /// load, then lowest ID.
-pub fn in_rank_order(mut standings: Vec<Standing>, voters: &[MemberId], prefer: &[NodeId]) -> Vec<Standing> {
+pub fn sort_by_rank(
+    mut standings: Vec<CandidateStatus>,
+    voters: &[MemberId],
+    prefer: &[NodeId],
+) -> Vec<CandidateStatus> {
     let electable: Vec<MemberId> = standings
         .iter()
         .filter(|standing| is_electable(standing, &standings, voters))
         .map(|standing| standing.member)
         .collect();
     standings.sort_by(|a, b| {
-        electable.contains(&b.member).cmp(&electable.contains(&a.member)).then_with(|| by_merit(a, b, prefer))
+        electable.contains(&b.member).cmp(&electable.contains(&a.member)).then_with(|| compare_rank(a, b, prefer))
     });
     standings
 }
 
 /// Compares two nodes by rank, ignoring electability.
-fn by_merit(a: &Standing, b: &Standing, prefer: &[NodeId]) -> Ordering {
-    let key = |standing: &Standing| {
+fn compare_rank(a: &CandidateStatus, b: &CandidateStatus, prefer: &[NodeId]) -> Ordering {
+    let key = |standing: &CandidateStatus| {
         let node = standing.member.node;
-        (standing.state != NodeState::Active, preference(prefer, node), standing.load, node)
+        (standing.state != NodeState::Active, preference_rank(prefer, node), standing.load, node)
     };
     key(a).cmp(&key(b))
 }
 
 /// Returns the electable nodes in rank order, excluding Stopping nodes and a coordinator that is still Raft leader
 /// locally and therefore cannot campaign.
-pub fn candidates(ranked: &[Standing], voters: &[MemberId], vacancy: Option<Leadership>) -> Vec<NodeId> {
-    let still_leads = |standing: &Standing| {
-        matches!(standing.finding, Finding::Alive | Finding::RaftSilent)
+pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Option<Leadership>) -> Vec<NodeId> {
+    let is_still_leader = |standing: &CandidateStatus| {
+        matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
             && vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node)
     };
     ranked
         .iter()
-        .filter(|standing| is_electable(standing, ranked, voters) && !still_leads(standing))
+        .filter(|standing| is_electable(standing, ranked, voters) && !is_still_leader(standing))
         .filter(|standing| standing.state != NodeState::Stopping)
         .map(|standing| standing.member.node)
         .collect()
@@ -109,20 +113,20 @@ pub fn candidates(ranked: &[Standing], voters: &[MemberId], vacancy: Option<Lead
 
 /// Finds the transfer target for the last step of `winner`'s election (E1): a lagging voter that beats the winner on
 /// state, preference or load. A tie does not justify a transfer.
-pub fn better_but_behind(
-    ranked: &[Standing],
+pub fn find_better_lagging_node(
+    ranked: &[CandidateStatus],
     voters: &[MemberId],
     prefer: &[NodeId],
     winner: NodeId,
 ) -> Option<MemberId> {
     let winner = ranked.iter().find(|standing| standing.member.node == winner)?;
-    let merit = |standing: &Standing| {
-        (standing.state != NodeState::Active, preference(prefer, standing.member.node), standing.load)
+    let rank_key = |standing: &CandidateStatus| {
+        (standing.state != NodeState::Active, preference_rank(prefer, standing.member.node), standing.load)
     };
     ranked
         .iter()
         .filter(|standing| voters.contains(&standing.member) && !is_electable(standing, ranked, voters))
-        .filter(|standing| merit(standing) < merit(winner))
-        .min_by(|a, b| by_merit(a, b, prefer))
+        .filter(|standing| rank_key(standing) < rank_key(winner))
+        .min_by(|a, b| compare_rank(a, b, prefer))
         .map(|standing| standing.member)
 }

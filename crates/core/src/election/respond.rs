@@ -2,110 +2,120 @@
 //! suspected coordinator.
 
 use image_cloud_base::id::{Load, MemberId, NodeId};
-use image_cloud_base::protocol::election::{ElectionMessage, Finding, RoundId, Standing};
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ProbeVerdict, RoundId};
 use image_cloud_base::protocol::status::{Leadership, NodeState};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
 use super::{Effect, Election};
 
 /// This node's response to one round, retained to validate a later nomination (E3).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Answer {
+pub(super) struct RoundResponse {
     pub round: RoundId,
     pub vacancy: Option<Leadership>,
-    pub asked_at: Moment,
+    pub queried_at: MonotonicTime,
     load: Load,
     /// When the load was frozen, i.e. when the first query for this vacancy arrived.
-    frozen_at: Moment,
+    frozen_at: MonotonicTime,
     state: NodeState,
     /// `None` while the probe of the coordinator is in flight.
-    pub finding: Option<Finding>,
+    pub verdict: Option<ProbeVerdict>,
 }
 
 impl Election {
-    pub(super) fn queried(
+    pub(super) fn handle_load_query(
         &mut self,
-        now: Moment,
+        now: MonotonicTime,
         from: MemberId,
         round: RoundId,
         vacancy: Option<Leadership>,
         effects: &mut Vec<Effect>,
     ) {
         // Ignore duplicate queries, so that a round never gets two different loads.
-        let is_repeated = self.answers.get(&round.caller).is_some_and(|answer| answer.round == round);
-        if from.node != round.caller || is_repeated {
+        let is_duplicate = self.responses.get(&round.caller).is_some_and(|response| response.round == round);
+        if from.node != round.caller || is_duplicate {
             return;
         }
         // Concurrent initiators must rank the same load, or they could nominate different nodes.
-        let has_frozen_load =
-            |answer: &&Answer| answer.vacancy == vacancy && now.since(answer.frozen_at) < self.settings.round_timeout;
-        let frozen = self.answers.values().find(has_frozen_load).map(|answer| (answer.load, answer.frozen_at));
+        let has_frozen_load = |response: &&RoundResponse| {
+            response.vacancy == vacancy && now.since(response.frozen_at) < self.settings.round_timeout
+        };
+        let frozen = self.responses.values().find(has_frozen_load).map(|response| (response.load, response.frozen_at));
         let (load, frozen_at) = frozen.unwrap_or((self.load, now));
-        let answer = Answer { round, vacancy, asked_at: now, load, frozen_at, state: self.state, finding: None };
-        self.answers.insert(round.caller, answer);
-        match self.finding_at_hand(vacancy, from.node) {
-            Ok(finding) => self.found(now, round, finding, effects),
+        let response =
+            RoundResponse { round, vacancy, queried_at: now, load, frozen_at, state: self.state, verdict: None };
+        self.responses.insert(round.caller, response);
+        match self.local_verdict(vacancy, from.node) {
+            Ok(verdict) => self.send_load_response(now, round, verdict, effects),
             Err(node) => effects.push(Effect::AskFinding { round, node }),
         }
     }
 
     /// Returns the verdict on the vacant leadership if no probe is needed. Otherwise, `Err` holds the node to probe.
-    fn finding_at_hand(&self, vacancy: Option<Leadership>, caller: NodeId) -> Result<Finding, NodeId> {
-        let Some(vacancy) = vacancy else { return Ok(Finding::Unknown) };
-        let is_superseded =
-            self.raft.term > vacancy.term || self.latest.is_some_and(|latest| latest.is_later_than(Some(vacancy)));
-        if is_superseded && self.keeps(super::Rule::ThisLeadership) {
-            Ok(Finding::Unknown)
+    fn local_verdict(&self, vacancy: Option<Leadership>, caller: NodeId) -> Result<ProbeVerdict, NodeId> {
+        let Some(vacancy) = vacancy else { return Ok(ProbeVerdict::Unknown) };
+        let is_superseded = self.raft.term > vacancy.term
+            || self.latest_leadership.is_some_and(|latest| latest.is_later_than(Some(vacancy)));
+        if is_superseded && self.enforces(super::ElectionRule::ThisLeadership) {
+            Ok(ProbeVerdict::Unknown)
         } else if vacancy.node == caller {
             // A coordinator only starts a round for its own leadership if it cannot lead: it restarted, or a leadership
             // transfer failed. All other nodes therefore report `Gone`. The coordinator reports `RaftSilent` while it
             // is still the Raft leader, because it cannot campaign in that state.
-            let still_leads = caller == self.me() && self.leads_in(vacancy.term);
-            Ok(if still_leads { Finding::RaftSilent } else { Finding::Gone })
-        } else if vacancy.node == self.me() {
-            Ok(if self.leads_in(vacancy.term) { Finding::Alive } else { Finding::Gone })
+            let is_still_leader = caller == self.local_id() && self.is_leader_in(vacancy.term);
+            Ok(if is_still_leader { ProbeVerdict::RaftSilent } else { ProbeVerdict::Gone })
+        } else if vacancy.node == self.local_id() {
+            Ok(if self.is_leader_in(vacancy.term) { ProbeVerdict::Alive } else { ProbeVerdict::Gone })
         } else {
             Err(vacancy.node)
         }
     }
 
-    pub(super) fn take_finding(
+    pub(super) fn handle_probe_verdict(
         &mut self,
-        now: Moment,
+        now: MonotonicTime,
         round: RoundId,
         node: NodeId,
-        finding: Finding,
+        verdict: ProbeVerdict,
         effects: &mut Vec<Effect>,
     ) {
-        let is_awaited = self.answers.get(&round.caller).is_some_and(|answer| {
-            answer.round == round
-                && answer.finding.is_none()
-                && answer.vacancy.is_some_and(|vacancy| vacancy.node == node)
+        let is_pending = self.responses.get(&round.caller).is_some_and(|response| {
+            response.round == round
+                && response.verdict.is_none()
+                && response.vacancy.is_some_and(|vacancy| vacancy.node == node)
         });
-        if is_awaited {
-            self.found(now, round, finding, effects);
+        if is_pending {
+            self.send_load_response(now, round, verdict, effects);
         }
     }
 
-    fn found(&mut self, now: Moment, round: RoundId, finding: Finding, effects: &mut Vec<Effect>) {
-        let Some(answer) = self.answers.get_mut(&round.caller) else { return };
-        answer.finding = Some(finding);
+    fn send_load_response(
+        &mut self,
+        now: MonotonicTime,
+        round: RoundId,
+        verdict: ProbeVerdict,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(response) = self.responses.get_mut(&round.caller) else { return };
+        response.verdict = Some(verdict);
         // Read the last log position as late as possible: entries that the coordinator sent before it failed may have
         // arrived since the query.
         let (member, last_log) = (self.settings.me, self.raft.last_log);
-        let standing = Standing { member, load: answer.load, last_log, state: answer.state, finding };
-        let (latest, voters) = (self.latest, self.raft.voters.clone());
-        self.post(now, round.caller, ElectionMessage::LoadResponse { round, standing, latest, voters }, effects);
+        let standing =
+            CandidateStatus { member, load: response.load, last_log, state: response.state, finding: verdict };
+        let (latest, voters) = (self.latest_leadership, self.raft.voters.clone());
+        self.send(now, round.caller, ElectionMessage::LoadResponse { round, standing, latest, voters }, effects);
     }
 
     /// Discards the verdicts on `node` once it is reachable again, so that a late nomination cannot rely on them.
-    pub(super) fn take_back_findings(&mut self, node: NodeId) {
-        let is_about = |answer: &&mut Answer| answer.vacancy.is_some_and(|vacancy| vacancy.node == node);
-        self.answers.values_mut().filter(is_about).for_each(|answer| answer.finding = None);
+    pub(super) fn clear_verdicts(&mut self, node: NodeId) {
+        let concerns_node =
+            |response: &&mut RoundResponse| response.vacancy.is_some_and(|vacancy| vacancy.node == node);
+        self.responses.values_mut().filter(concerns_node).for_each(|response| response.verdict = None);
     }
 
     /// Returns this node's response to `round`, if that round was for `vacancy`.
-    pub(super) fn own_answer(&self, round: RoundId, vacancy: Option<Leadership>) -> Option<&Answer> {
-        self.answers.get(&round.caller).filter(|answer| answer.round == round && answer.vacancy == vacancy)
+    pub(super) fn local_response(&self, round: RoundId, vacancy: Option<Leadership>) -> Option<&RoundResponse> {
+        self.responses.get(&round.caller).filter(|response| response.round == round && response.vacancy == vacancy)
     }
 }

@@ -5,222 +5,247 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::{Campaign, Cause, ElectionMessage, RoundId, Standing};
+use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, RoundId};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 
-use super::ranking::{self, Evidence};
-use super::{Effect, Election, FirstStart, Rule, Settings, Strategy};
+use super::ranking::{self, VerdictTally};
+use super::{BootstrapMode, Effect, Election, ElectionRule, Settings, Strategy};
 
 /// A round that this node initiated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Round {
     pub id: RoundId,
     pub vacancy: Option<Leadership>,
-    pub cause: Cause,
-    opened: Moment,
-    answers: BTreeMap<NodeId, Standing>,
-    pub stage: Stage,
+    pub cause: ElectionCause,
+    started_at: MonotonicTime,
+    responses: BTreeMap<NodeId, CandidateStatus>,
+    pub stage: RoundStage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Stage {
-    Asking,
-    Nominated(ClosedRound),
+pub(super) enum RoundStage {
+    Querying,
+    Nominated(NominationState),
 }
 
 /// State of a round after its query phase. Only the nominee can still change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct ClosedRound {
-    pub ranked: Vec<Standing>,
+pub(super) struct NominationState {
+    pub ranked: Vec<CandidateStatus>,
     pub nominee: NodeId,
     /// Remaining candidates, in case the nominee does not win.
-    next: Vec<NodeId>,
+    fallbacks: Vec<NodeId>,
     /// When to fall back to the next candidate.
-    deadline: Moment,
+    deadline: MonotonicTime,
     /// Time during which voters may still reject votes. Added to the deadline once, when the nominee accepts.
     lease: Duration,
 }
 
 /// State carried across rounds: the last round number and the backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Calls {
+pub(super) struct RoundScheduler {
     last_number: u64,
-    not_before: Moment,
+    not_before: MonotonicTime,
     quick_retries_left: u32,
     /// Time and contents of the last report of nodes that bootstrap is waiting for.
-    pub last_waiting: Option<(Moment, Vec<NodeId>)>,
+    pub last_missing_report: Option<(MonotonicTime, Vec<NodeId>)>,
 }
 
-impl Calls {
+impl RoundScheduler {
     /// Derives the initial round number from `seed`, so that late responses to a previous process match no round.
-    pub fn numbered_from(seed: u64, settings: &Settings) -> Self {
+    pub fn from_seed(seed: u64, settings: &Settings) -> Self {
         let last_number = (seed & 0xffff_ffff) << 20;
-        Calls {
+        RoundScheduler {
             last_number,
-            not_before: Moment::default(),
+            not_before: MonotonicTime::default(),
             quick_retries_left: settings.quick_retries,
-            last_waiting: None,
+            last_missing_report: None,
         }
     }
 }
 
 impl Election {
     /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
-    pub(super) fn call_if_vacant(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let is_busy = self.round.is_some() || self.candidacy.is_some() || self.hand_over.is_some();
-        let is_leaving = self.state == NodeState::Stopping;
-        if is_busy || is_leaving || self.is_cut_off || now < self.calls.not_before {
+    pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        let is_busy = self.round.is_some() || self.candidacy.is_some() || self.transfer.is_some();
+        let is_stopping = self.state == NodeState::Stopping;
+        if is_busy || is_stopping || self.is_partitioned || now < self.scheduler.not_before {
             return;
         }
-        if self.is_before_first_start() {
-            self.call(now, None, Cause::FirstStart, effects);
+        if self.is_uninitialized() {
+            self.start_round(now, None, ElectionCause::FirstStart, effects);
         } else if self.settings.strategy == Strategy::Bully
             && self.is_voter()
-            && let Some(cause) = self.reason_to_call(now)
+            && let Some(cause) = self.election_cause(now)
         {
-            self.call(now, self.latest, cause, effects);
+            self.start_round(now, self.latest_leadership, cause, effects);
         }
     }
 
-    fn reason_to_call(&self, now: Moment) -> Option<Cause> {
-        if self.is_stuck() {
-            return Some(Cause::HandOver);
+    fn election_cause(&self, now: MonotonicTime) -> Option<ElectionCause> {
+        if self.is_transfer_stuck() {
+            return Some(ElectionCause::HandOver);
         }
         if self.coordinator().is_some() {
             return None;
         }
         let suspicion = self
-            .latest
+            .latest_leadership
             .filter(|latest| latest.term >= self.raft.term)
             .and_then(|latest| self.suspected.get(&latest.node));
         match suspicion {
             Some(suspicion) => Some(suspicion.cause),
             // A node that just started or voted waits for one backoff period, since it may learn of a coordinator
             // shortly.
-            None => self.dead_man.has_lasted(now, self.settings.back_off).then_some(Cause::NoCoordinator),
+            None => self
+                .dead_man_switch
+                .is_leaderless_for(now, self.settings.back_off)
+                .then_some(ElectionCause::NoCoordinator),
         }
     }
 
-    fn call(&mut self, now: Moment, vacancy: Option<Leadership>, cause: Cause, effects: &mut Vec<Effect>) {
-        self.calls.last_number += 1;
-        let id = RoundId { caller: self.me(), number: self.calls.last_number };
-        self.round = Some(Round { id, vacancy, cause, opened: now, answers: BTreeMap::new(), stage: Stage::Asking });
+    fn start_round(
+        &mut self,
+        now: MonotonicTime,
+        vacancy: Option<Leadership>,
+        cause: ElectionCause,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.scheduler.last_number += 1;
+        let id = RoundId { caller: self.local_id(), number: self.scheduler.last_number };
+        self.round = Some(Round {
+            id,
+            vacancy,
+            cause,
+            started_at: now,
+            responses: BTreeMap::new(),
+            stage: RoundStage::Querying,
+        });
         for to in self.peers() {
-            self.post(now, to, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
+            self.send(now, to, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
         }
-        self.post(now, id.caller, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
-        self.continue_round(now, effects);
+        self.send(now, id.caller, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
+        self.advance_round(now, effects);
     }
 
-    pub(super) fn answered(
+    pub(super) fn handle_load_response(
         &mut self,
         from: MemberId,
         id: RoundId,
-        standing: Standing,
+        standing: CandidateStatus,
         latest: Option<Leadership>,
         voters: Vec<MemberId>,
         effects: &mut Vec<Effect>,
     ) {
-        let is_awaited = |round: &&mut Round| round.id == id && round.stage == Stage::Asking;
-        if standing.member != from || self.round.as_mut().filter(is_awaited).is_none() {
+        let is_pending = |round: &&mut Round| round.id == id && round.stage == RoundStage::Querying;
+        if standing.member != from || self.round.as_mut().filter(is_pending).is_none() {
             return;
         }
-        self.shown(&voters, effects);
+        self.check_peer_voters(&voters, effects);
         if let Some(latest) = latest {
-            self.learn(latest);
+            self.observe_leadership(latest);
         }
         // The response may have canceled the round, by reporting a later leadership or a membership without this node.
         if let Some(round) = &mut self.round {
-            round.answers.entry(from.node).or_insert(standing);
+            round.responses.entry(from.node).or_insert(standing);
         }
     }
 
-    pub(super) fn continue_round(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+    pub(super) fn advance_round(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
         let Some(round) = &self.round else { return };
         // Two kinds of round continue even if a coordinator is known: a coordinator replacing itself after a failed
         // transfer, and an empty node checking whether it is a member.
-        let needs_answers_anyway = matches!(round.cause, Cause::HandOver | Cause::FirstStart);
-        let is_needless = self.coordinator().is_some() && !needs_answers_anyway;
-        if is_needless || (round.cause == Cause::FirstStart && !self.is_before_first_start()) {
+        let must_complete = matches!(round.cause, ElectionCause::HandOver | ElectionCause::FirstStart);
+        let is_obsolete = self.coordinator().is_some() && !must_complete;
+        if is_obsolete || (round.cause == ElectionCause::FirstStart && !self.is_uninitialized()) {
             self.round = None;
             return;
         }
         match &round.stage {
-            Stage::Asking if self.is_answered(now, round) || now.since(round.opened) >= self.settings.round_timeout => {
-                self.close(now, effects);
+            RoundStage::Querying
+                if self.has_all_responses(now, round) || now.since(round.started_at) >= self.settings.round_timeout =>
+            {
+                self.close_round(now, effects);
             }
-            Stage::Nominated(nominated)
-                if now >= nominated.deadline || self.is_lost_since(round, nominated.nominee) =>
+            RoundStage::Nominated(nomination)
+                if now >= nomination.deadline || self.is_suspected_during(round, nomination.nominee) =>
             {
                 self.nominate_next(now, effects);
             }
-            Stage::Asking | Stage::Nominated(_) => {}
+            RoundStage::Querying | RoundStage::Nominated(_) => {}
         }
     }
 
     /// Whether all expected responses have arrived. The round skips suspected nodes, and waits only one suspicion
     /// timeout for nodes that have never sent a heartbeat. A bootstrap round waits for all nodes.
-    fn is_answered(&self, now: Moment, round: &Round) -> bool {
-        let is_unheard =
-            |node| !self.peer_reports.contains_key(node) && now.since(round.opened) >= self.settings.suspicion;
+    fn has_all_responses(&self, now: MonotonicTime, round: &Round) -> bool {
+        let is_unseen =
+            |node| !self.peer_reports.contains_key(node) && now.since(round.started_at) >= self.settings.suspicion;
         self.nodes().iter().all(|node| {
-            let is_absent = *node != self.me() && (self.suspected.contains_key(node) || is_unheard(node));
-            round.answers.contains_key(node) || (is_absent && round.cause != Cause::FirstStart)
+            let is_unreachable = *node != self.local_id() && (self.suspected.contains_key(node) || is_unseen(node));
+            round.responses.contains_key(node) || (is_unreachable && round.cause != ElectionCause::FirstStart)
         })
     }
 
     /// Whether `node` became suspected after the round started.
-    fn is_lost_since(&self, round: &Round, node: NodeId) -> bool {
-        self.suspected.get(&node).is_some_and(|suspicion| suspicion.since > round.opened)
+    fn is_suspected_during(&self, round: &Round, node: NodeId) -> bool {
+        self.suspected.get(&node).is_some_and(|suspicion| suspicion.since > round.started_at)
     }
 
     /// Queries a node that comes up during a bootstrap round. Repeated on each of its heartbeats until it responds,
     /// because bootstrap waits for all nodes.
-    pub(super) fn ask_newcomer(&mut self, now: Moment, node: NodeId, effects: &mut Vec<Effect>) {
-        let waits = |round: &&Round| {
-            round.cause == Cause::FirstStart && round.stage == Stage::Asking && !round.answers.contains_key(&node)
+    pub(super) fn query_late_node(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<Effect>) {
+        let is_waiting = |round: &&Round| {
+            round.cause == ElectionCause::FirstStart
+                && round.stage == RoundStage::Querying
+                && !round.responses.contains_key(&node)
         };
-        if let Some(Round { id, vacancy, cause, .. }) = self.round.as_ref().filter(waits) {
+        if let Some(Round { id, vacancy, cause, .. }) = self.round.as_ref().filter(is_waiting) {
             let query = ElectionMessage::LoadQuery { round: *id, vacancy: *vacancy, cause: *cause };
-            self.post(now, node, query, effects);
+            self.send(now, node, query, effects);
         }
     }
 
     /// Ends the query phase and nominates a node if a quorum has responded.
-    fn close(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+    fn close_round(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
         let Some(round) = &self.round else { return };
         let (vacancy, cause) = (round.vacancy, round.cause);
-        let mut standings: Vec<Standing> = round.answers.values().cloned().collect();
-        if !self.keeps(Rule::FreezeLoads) {
+        let mut standings: Vec<CandidateStatus> = round.responses.values().cloned().collect();
+        if !self.enforces(ElectionRule::FreezeLoads) {
             standings
                 .iter_mut()
                 .filter(|standing| standing.member == self.settings.me)
-                .for_each(|own| own.load = self.load);
+                .for_each(|standing| standing.load = self.load);
         }
-        if cause == Cause::FirstStart {
-            return self.close_first_start(now, standings, effects);
+        if cause == ElectionCause::FirstStart {
+            return self.close_bootstrap_round(now, standings, effects);
         }
         let voters = self.raft.voters.clone();
-        if !Evidence::of(&standings, &voters).is_from_majority() {
-            return self.give_up_round(now);
+        if !VerdictTally::from_standings(&standings, &voters).has_quorum() {
+            return self.abandon_round(now);
         }
-        self.relieve_dead_man(effects);
-        let ranked = ranking::in_rank_order(standings, &voters, &self.settings.prefer);
-        let candidates = if self.keeps(Rule::CheckLogs) {
+        self.release_dead_man_switch(effects);
+        let ranked = ranking::sort_by_rank(standings, &voters, &self.settings.prefer);
+        let candidates = if self.enforces(ElectionRule::CheckLogs) {
             ranking::candidates(&ranked, &voters, vacancy)
         } else {
-            ranking::in_rank_order(ranked.clone(), &[], &[]).iter().map(|standing| standing.member.node).collect()
+            ranking::sort_by_rank(ranked.clone(), &[], &[]).iter().map(|standing| standing.member.node).collect()
         };
-        self.nominate_first_of(now, ranked, candidates, effects);
+        self.nominate_first(now, ranked, candidates, effects);
     }
 
     /// E0: initializes the cluster if all nodes reported an empty log and this node ranks first. With `--bootstrap`, a
     /// majority is sufficient and rank is ignored. Each empty node decides independently; concurrent initialization
     /// with the same members is harmless.
-    fn close_first_start(&mut self, now: Moment, standings: Vec<Standing>, effects: &mut Vec<Effect>) {
-        let is_empty = |standing: &Standing| standing.last_log.length == 0;
+    fn close_bootstrap_round(
+        &mut self,
+        now: MonotonicTime,
+        standings: Vec<CandidateStatus>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let is_empty = |standing: &CandidateStatus| standing.last_log.length == 0;
         let missing: Vec<NodeId> = self
             .settings
             .nodes
@@ -228,110 +253,115 @@ impl Election {
             .copied()
             .filter(|node| !standings.iter().any(|standing| standing.member.node == *node))
             .collect();
-        let enough = match self.settings.first_start {
-            FirstStart::Everybody => missing.is_empty(),
-            FirstStart::Majority => standings.len() >= majority(self.settings.nodes.len()),
-            FirstStart::Never => false,
+        let has_enough_responses = match self.settings.first_start {
+            BootstrapMode::Everybody => missing.is_empty(),
+            BootstrapMode::Majority => standings.len() >= majority(self.settings.nodes.len()),
+            BootstrapMode::Never => false,
         };
         if !standings.iter().all(is_empty) {
-            return self.give_up_round(now);
+            return self.abandon_round(now);
         }
-        if !enough {
-            self.wait_for(now, missing, effects);
-            return self.give_up_round(now);
+        if !has_enough_responses {
+            self.report_missing_nodes(now, missing, effects);
+            return self.abandon_round(now);
         }
         let members: Vec<MemberId> = standings.iter().map(|standing| standing.member).collect();
-        let ranked = ranking::in_rank_order(standings, &members, &self.settings.prefer);
+        let ranked = ranking::sort_by_rank(standings, &members, &self.settings.prefer);
         let is_first = ranked.first().is_some_and(|first| first.member == self.settings.me);
         match self.settings.first_start {
-            FirstStart::Everybody if !is_first => self.give_up_round(now),
-            FirstStart::Everybody | FirstStart::Majority | FirstStart::Never => {
+            BootstrapMode::Everybody if !is_first => self.abandon_round(now),
+            BootstrapMode::Everybody | BootstrapMode::Majority | BootstrapMode::Never => {
                 let Some(round) = self.round.take() else { return };
-                self.stand(now, round.id, None, round.cause, ranked, Campaign::Initialise, effects);
+                self.become_candidate(now, round.id, None, round.cause, ranked, CampaignKind::Initialise, effects);
             }
         }
     }
 
     /// Nominates the first candidate if the verdicts permit a campaign. The remaining candidates become fallbacks.
-    fn nominate_first_of(
+    fn nominate_first(
         &mut self,
-        now: Moment,
-        ranked: Vec<Standing>,
+        now: MonotonicTime,
+        ranked: Vec<CandidateStatus>,
         candidates: Vec<NodeId>,
         effects: &mut Vec<Effect>,
     ) {
-        let evidence = Evidence::of(&ranked, &self.raft.voters);
-        let Some((&nominee, next)) = candidates.split_first() else {
-            let text = format!("no node could be elected: {}", self.describe(&ranked));
-            self.alarm(now, text, effects);
-            return self.give_up_round(now);
+        let tally = VerdictTally::from_standings(&ranked, &self.raft.voters);
+        let Some((&nominee, fallbacks)) = candidates.split_first() else {
+            let message = format!("no node could be elected: {}", self.describe_failed_round(&ranked));
+            self.raise_alarm(now, message, effects);
+            return self.abandon_round(now);
         };
-        let finding = ranked.iter().find(|standing| standing.member.node == nominee).map(|standing| standing.finding);
-        let campaign = finding.and_then(|finding| {
-            if self.keeps(Rule::AgreeOnDeath) { evidence.campaign(finding) } else { Some(Campaign::AgreedDeath) }
+        let verdict = ranked.iter().find(|standing| standing.member.node == nominee).map(|standing| standing.finding);
+        let campaign = verdict.and_then(|verdict| {
+            if self.enforces(ElectionRule::AgreeOnDeath) {
+                tally.permitted_campaign(verdict)
+            } else {
+                Some(CampaignKind::AgreedDeath)
+            }
         });
-        let Some(campaign) = campaign else { return self.retry_soon(now) };
+        let Some(campaign) = campaign else { return self.schedule_quick_retry(now) };
         let Some(round) = &mut self.round else { return };
         let (id, vacancy, cause) = (round.id, round.vacancy, round.cause);
         let deadline = now + self.settings.nominee_timeout;
         let lease = match campaign {
-            Campaign::PreVote => self.settings.lease,
-            Campaign::AgreedDeath | Campaign::Initialise => Duration::ZERO,
+            CampaignKind::PreVote => self.settings.lease,
+            CampaignKind::AgreedDeath | CampaignKind::Initialise => Duration::ZERO,
         };
         let standings = ranked.clone();
-        round.stage = Stage::Nominated(ClosedRound { ranked, nominee, next: next.to_vec(), deadline, lease });
-        self.post(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
+        round.stage =
+            RoundStage::Nominated(NominationState { ranked, nominee, fallbacks: fallbacks.to_vec(), deadline, lease });
+        self.send(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
     }
 
     /// Handles the nominee's `Ok`. Extends the deadline by the lease, because the nominee cannot win before the lease
     /// expires.
-    pub(super) fn agreed(&mut self, from: MemberId, id: RoundId) {
-        if let Some(Round { id: own, stage: Stage::Nominated(nominated), .. }) = &mut self.round
-            && *own == id
-            && nominated.nominee == from.node
+    pub(super) fn handle_nomination_ack(&mut self, from: MemberId, id: RoundId) {
+        if let Some(Round { id: current_id, stage: RoundStage::Nominated(nomination), .. }) = &mut self.round
+            && *current_id == id
+            && nomination.nominee == from.node
         {
-            nominated.deadline = nominated.deadline + std::mem::take(&mut nominated.lease);
+            nomination.deadline = nomination.deadline + std::mem::take(&mut nomination.lease);
         }
     }
 
     /// Falls back to the next candidate after the nominee failed to win.
-    fn nominate_next(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let Some(Round { stage: Stage::Nominated(nominated), .. }) = &self.round else { return };
-        let (ranked, next) = (nominated.ranked.clone(), nominated.next.clone());
-        self.nominate_first_of(now, ranked, next, effects);
+    fn nominate_next(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        let Some(Round { stage: RoundStage::Nominated(nomination), .. }) = &self.round else { return };
+        let (ranked, fallbacks) = (nomination.ranked.clone(), nomination.fallbacks.clone());
+        self.nominate_first(now, ranked, fallbacks, effects);
     }
 
     /// Ends a round in which the peers still reported the coordinator as alive. The first few retries are fast, because
     /// the peers may detect the failure a few milliseconds later.
-    fn retry_soon(&mut self, now: Moment) {
-        if self.calls.quick_retries_left == 0 {
-            return self.give_up_round(now);
+    fn schedule_quick_retry(&mut self, now: MonotonicTime) {
+        if self.scheduler.quick_retries_left == 0 {
+            return self.abandon_round(now);
         }
-        self.calls.quick_retries_left -= 1;
+        self.scheduler.quick_retries_left -= 1;
         self.round = None;
-        self.calls.not_before = now + self.settings.quick_retry;
+        self.scheduler.not_before = now + self.settings.quick_retry;
     }
 
-    fn give_up_round(&mut self, now: Moment) {
+    fn abandon_round(&mut self, now: MonotonicTime) {
         self.round = None;
         self.back_off(now);
     }
 
     /// Delays the next round by a jittered backoff, so that two initiators do not keep colliding.
-    pub(super) fn back_off(&mut self, now: Moment) {
-        self.calls.not_before = now + self.settings.back_off + self.jitter.below(self.settings.jitter);
+    pub(super) fn back_off(&mut self, now: MonotonicTime) {
+        self.scheduler.not_before = now + self.settings.back_off + self.jitter.sample_below(self.settings.jitter);
     }
 
     /// Resets the quick retry budget when a suspected node is reachable again. A later suspicion counts as a new
     /// failure.
-    pub(super) fn renew_quick_retries(&mut self) {
-        self.calls.quick_retries_left = self.settings.quick_retries;
+    pub(super) fn reset_quick_retries(&mut self) {
+        self.scheduler.quick_retries_left = self.settings.quick_retries;
     }
 
     /// Resets the backoff and the quick retry budget when a new leadership starts, so that earlier attempts do not
     /// delay the next failover.
-    pub(super) fn forget_calls(&mut self) {
-        self.calls.not_before = Moment::default();
-        self.calls.quick_retries_left = self.settings.quick_retries;
+    pub(super) fn reset_backoff(&mut self) {
+        self.scheduler.not_before = MonotonicTime::default();
+        self.scheduler.quick_retries_left = self.settings.quick_retries;
     }
 }

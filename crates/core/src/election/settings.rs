@@ -14,7 +14,7 @@ pub struct Settings {
     /// `bully` (default) or `raft`.
     pub strategy: Strategy,
     /// The nodes required to bootstrap the cluster.
-    pub first_start: FirstStart,
+    pub first_start: BootstrapMode,
     /// Heartbeat timeout after which the failure detector suspects a node (150 ms).
     pub suspicion: Duration,
     /// Timeout for collecting the responses of a round (600 ms). Must exceed the round-trip time. The initiator does
@@ -57,7 +57,7 @@ pub struct Settings {
     pub disk_stall: Duration,
     /// Rules disabled for mutation testing in `tests/model/election_model/` and `load_swings`. Empty everywhere else.
     #[doc(hidden)]
-    pub broken: Vec<Rule>,
+    pub broken: Vec<ElectionRule>,
 }
 
 impl Settings {
@@ -67,7 +67,7 @@ impl Settings {
             me,
             nodes,
             strategy: Strategy::Bully,
-            first_start: FirstStart::Everybody,
+            first_start: BootstrapMode::Everybody,
             suspicion: Duration::from_millis(150),
             round_timeout: Duration::from_millis(600),
             nominee_timeout: Duration::from_millis(1_000),
@@ -102,7 +102,7 @@ pub enum Strategy {
 
 /// The nodes required to bootstrap a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum FirstStart {
+pub enum BootstrapMode {
     /// All configured nodes.
     #[default]
     Everybody,
@@ -115,7 +115,7 @@ pub enum FirstStart {
 /// Rules that mutation tests disable one at a time. The model checker or the load simulation must detect each
 /// violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rule {
+pub enum ElectionRule {
     /// E2: a coordinator is announced only when Raft has confirmed it.
     AnnounceConfirmed,
     /// E2: messages and reports older than the latest known term are ignored.

@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{Cause, Finding, RoundId};
-use image_cloud_base::time::Moment;
+use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict, RoundId};
+use image_cloud_base::time::MonotonicTime;
 
-use peer::{Peer, Probing};
+use peer::{PeerState, ProbeSeries};
 
 /// Failure detector settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -118,7 +118,7 @@ pub enum Effect {
     Suspected {
         node: NodeId,
         /// How the failure was detected.
-        cause: Cause,
+        cause: ElectionCause,
     },
     /// The node is no longer suspected.
     Trusted { node: NodeId },
@@ -128,54 +128,61 @@ pub enum Effect {
         round: RoundId,
         node: NodeId,
         /// The local verdict.
-        finding: Finding,
+        finding: ProbeVerdict,
     },
 }
 
 /// One node's failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Liveness {
+pub struct FailureDetector {
     settings: Settings,
-    peers: BTreeMap<NodeId, Peer>,
-    raft: Option<Followed>,
-    started: Option<Moment>,
-    last_tick: Option<Moment>,
+    peers: BTreeMap<NodeId, PeerState>,
+    leader_state: Option<LeaderState>,
+    started_at: Option<MonotonicTime>,
+    last_tick: Option<MonotonicTime>,
     /// Whether the process was paused before the last tick.
     last_tick_was_late: bool,
 }
 
 /// Append tracking for the current Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Followed {
+struct LeaderState {
     leader: NodeId,
-    last_append: Moment,
+    last_append: MonotonicTime,
     overdue_ticks: u8,
 }
 
 /// Number of consecutive overdue ticks before a node is suspected.
-const OVERDUE_TICKS: u8 = 2;
+const OVERDUE_TICK_THRESHOLD: u8 = 2;
 
-impl Liveness {
+impl FailureDetector {
     /// Creates a failure detector with no heartbeats recorded. A peer is not suspected before its first heartbeat.
     pub fn new(settings: Settings) -> Self {
-        let peers = settings.peers.iter().map(|node| (*node, Peer::default())).collect();
-        Liveness { settings, peers, raft: None, started: None, last_tick: None, last_tick_was_late: false }
+        let peers = settings.peers.iter().map(|node| (*node, PeerState::default())).collect();
+        FailureDetector {
+            settings,
+            peers,
+            leader_state: None,
+            started_at: None,
+            last_tick: None,
+            last_tick_was_late: false,
+        }
     }
 
     /// Processes one input at `now` and returns the effects to execute, in order. Inputs about non-peers are ignored.
-    pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
-        self.started.get_or_insert(now);
+        self.started_at.get_or_insert(now);
         match input {
             Input::Tick => self.tick(now, &mut effects),
-            Input::Heard { node } => self.heard(now, node, &mut effects),
-            Input::Closed { node } => self.closed(node, &mut effects),
-            Input::Probed { node, outcome } => self.probed(now, node, outcome, &mut effects),
-            Input::Resumed => self.resumed(now, &mut effects),
-            Input::Asked { round, node } => self.asked(now, round, node, &mut effects),
+            Input::Heard { node } => self.handle_heartbeat(now, node, &mut effects),
+            Input::Closed { node } => self.handle_close(node, &mut effects),
+            Input::Probed { node, outcome } => self.handle_probe_outcome(now, node, outcome, &mut effects),
+            Input::Resumed => self.handle_resume(now, &mut effects),
+            Input::Asked { round, node } => self.handle_verdict_request(now, round, node, &mut effects),
             Input::Peers(peers) => self.replace_peers(peers),
             Input::Follows { leader } => self.follow_leader(now, leader, &mut effects),
-            Input::Appended => self.appended(now, &mut effects),
+            Input::Appended => self.handle_append(now, &mut effects),
         }
         effects
     }
@@ -187,8 +194,8 @@ impl Liveness {
     }
 
     /// Returns when the node's last heartbeat arrived.
-    pub fn last_heard(&self, node: NodeId) -> Option<Moment> {
-        self.peers.get(&node)?.heard
+    pub fn last_heard(&self, node: NodeId) -> Option<MonotonicTime> {
+        self.peers.get(&node)?.last_heartbeat
     }
 
     /// Replaces the peer set, preserving the state of the remaining peers.
@@ -199,170 +206,180 @@ impl Liveness {
         }
     }
 
-    fn heard(&mut self, now: Moment, node: NodeId, effects: &mut Vec<Effect>) {
+    fn handle_heartbeat(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<Effect>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.hear(now);
-        if peer.suspicion.is_some_and(|cause| cause != Cause::RaftSilence) {
+        peer.record_heartbeat(now);
+        if peer.suspicion.is_some_and(|cause| cause != ElectionCause::RaftSilence) {
             peer.suspicion = None;
             effects.push(Effect::Trusted { node });
         }
     }
 
     /// Restarts the timers of all previously seen nodes, including the Raft leader's append timer.
-    fn resumed(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let known: Vec<NodeId> =
-            self.peers.iter().filter(|(_, peer)| peer.heard.is_some()).map(|(node, _)| *node).collect();
-        for node in known {
-            self.heard(now, node, effects);
+    fn handle_resume(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        let seen_peers: Vec<NodeId> =
+            self.peers.iter().filter(|(_, peer)| peer.last_heartbeat.is_some()).map(|(node, _)| *node).collect();
+        for node in seen_peers {
+            self.handle_heartbeat(now, node, effects);
         }
-        self.raft_is_heard(effects);
-        self.appended(now, effects);
+        self.clear_raft_suspicion(effects);
+        self.handle_append(now, effects);
     }
 
-    fn closed(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
-        let tries = self.settings.probes;
-        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.heard.is_some()) else { return };
-        let is_under_way = peer.probing.is_some();
-        peer.close(tries);
-        if !is_under_way {
+    fn handle_close(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
+        let attempts = self.settings.probes;
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.last_heartbeat.is_some()) else { return };
+        let is_probing = peer.probe_series.is_some();
+        peer.record_close(attempts);
+        if !is_probing {
             effects.push(self.probe(node, Duration::ZERO));
         }
     }
 
-    fn probe(&self, node: NodeId, after: Duration) -> Effect {
-        Effect::Probe { node, after, limit: self.settings.probe_limit }
+    fn probe(&self, node: NodeId, delay: Duration) -> Effect {
+        Effect::Probe { node, after: delay, limit: self.settings.probe_limit }
     }
 
-    fn probed(&mut self, now: Moment, node: NodeId, outcome: ProbeOutcome, effects: &mut Vec<Effect>) {
-        let is_silent = self.is_silent(now, node);
+    fn handle_probe_outcome(
+        &mut self,
+        now: MonotonicTime,
+        node: NodeId,
+        outcome: ProbeOutcome,
+        effects: &mut Vec<Effect>,
+    ) {
+        let is_unresponsive = self.is_unresponsive(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let Some(Probing { tries_left, .. }) = &mut peer.probing else { return };
-        *tries_left = tries_left.saturating_sub(1);
-        let may_retry = *tries_left > 0;
+        let Some(ProbeSeries { attempts_left, .. }) = &mut peer.probe_series else { return };
+        *attempts_left = attempts_left.saturating_sub(1);
+        let can_retry = *attempts_left > 0;
         match outcome {
-            ProbeOutcome::Refused if !peer.was_heard_since_the_probe() => {
-                if peer.heard.is_some() && peer.suspicion.is_none() {
-                    peer.suspicion = Some(Cause::ConnectionRefused);
-                    effects.push(Effect::Suspected { node, cause: Cause::ConnectionRefused });
+            ProbeOutcome::Refused if !peer.has_heartbeat_since_probe() => {
+                if peer.last_heartbeat.is_some() && peer.suspicion.is_none() {
+                    peer.suspicion = Some(ElectionCause::ConnectionRefused);
+                    effects.push(Effect::Suspected { node, cause: ElectionCause::ConnectionRefused });
                 }
-                peer.conclude(node, Finding::Gone, effects);
+                peer.report_verdict(node, ProbeVerdict::Gone, effects);
             }
-            ProbeOutcome::NoAnswer if is_silent => peer.conclude(node, Finding::Gone, effects),
+            ProbeOutcome::NoAnswer if is_unresponsive => peer.report_verdict(node, ProbeVerdict::Gone, effects),
             // A killed process closes its connections before its listening port, so the next probe may be refused.
-            ProbeOutcome::Connected | ProbeOutcome::Refused if may_retry => {
-                peer.begin_probe();
+            ProbeOutcome::Connected | ProbeOutcome::Refused if can_retry => {
+                peer.start_probe();
                 effects.push(self.probe(node, self.settings.probe_gap));
             }
             ProbeOutcome::Connected | ProbeOutcome::Refused | ProbeOutcome::NoAnswer => {
-                self.conclude_alive(now, node, effects);
+                self.report_alive(now, node, effects);
             }
         }
     }
 
-    fn asked(&mut self, now: Moment, round: RoundId, node: NodeId, effects: &mut Vec<Effect>) {
-        let is_gone = self.last_heard(node).is_some() && self.is_silent(now, node) && !self.was_paused(now);
-        let tries = self.settings.probes;
+    fn handle_verdict_request(&mut self, now: MonotonicTime, round: RoundId, node: NodeId, effects: &mut Vec<Effect>) {
+        let is_gone = self.last_heard(node).is_some() && self.is_unresponsive(now, node) && !self.was_paused(now);
+        let attempts = self.settings.probes;
         match self.peers.get_mut(&node) {
-            None => effects.push(Effect::Found { round, node, finding: Finding::Alive }),
-            Some(_) if is_gone => effects.push(Effect::Found { round, node, finding: Finding::Gone }),
+            None => effects.push(Effect::Found { round, node, finding: ProbeVerdict::Alive }),
+            Some(_) if is_gone => effects.push(Effect::Found { round, node, finding: ProbeVerdict::Gone }),
             Some(peer) => {
-                if peer.ask(now, round, tries) {
+                if peer.request_verdict(now, round, attempts) {
                     effects.push(self.probe(node, Duration::ZERO));
                 }
             }
         }
     }
 
-    fn follow_leader(&mut self, now: Moment, leader: Option<NodeId>, effects: &mut Vec<Effect>) {
-        if self.raft.map(|raft| raft.leader) != leader {
-            self.raft_is_heard(effects);
-            self.raft = leader.map(|leader| Followed { leader, last_append: now, overdue_ticks: 0 });
+    fn follow_leader(&mut self, now: MonotonicTime, leader: Option<NodeId>, effects: &mut Vec<Effect>) {
+        if self.leader_state.map(|leader_state| leader_state.leader) != leader {
+            self.clear_raft_suspicion(effects);
+            self.leader_state = leader.map(|leader| LeaderState { leader, last_append: now, overdue_ticks: 0 });
         }
     }
 
-    fn appended(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        if let Some(raft) = &mut self.raft {
-            (raft.last_append, raft.overdue_ticks) = (now, 0);
+    fn handle_append(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        if let Some(leader_state) = &mut self.leader_state {
+            (leader_state.last_append, leader_state.overdue_ticks) = (now, 0);
         }
-        self.raft_is_heard(effects);
+        self.clear_raft_suspicion(effects);
     }
 
     /// Clears a suspicion that was based on missing appends from the Raft leader.
-    fn raft_is_heard(&mut self, effects: &mut Vec<Effect>) {
-        let Some(node) = self.raft.map(|raft| raft.leader) else { return };
+    fn clear_raft_suspicion(&mut self, effects: &mut Vec<Effect>) {
+        let Some(node) = self.leader_state.map(|leader_state| leader_state.leader) else { return };
         // A leader that has never sent a heartbeat can only be suspected for missing appends, regardless of the
         // reported cause.
-        let silent = |peer: &&mut Peer| {
-            peer.suspicion == Some(Cause::RaftSilence) || (peer.suspicion.is_some() && peer.heard.is_none())
+        let is_raft_suspect = |peer: &&mut PeerState| {
+            peer.suspicion == Some(ElectionCause::RaftSilence)
+                || (peer.suspicion.is_some() && peer.last_heartbeat.is_none())
         };
-        if let Some(peer) = self.peers.get_mut(&node).filter(silent) {
+        if let Some(peer) = self.peers.get_mut(&node).filter(is_raft_suspect) {
             peer.suspicion = None;
             effects.push(Effect::Trusted { node });
         }
     }
 
-    fn tick(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let was_paused = self.is_late(now);
+    fn tick(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+        let was_paused = self.is_tick_late(now);
         self.last_tick = Some(now);
         self.last_tick_was_late = was_paused;
-        let patience = self.settings.patience;
-        let awaited = |(node, peer): (&NodeId, &Peer)| peer.is_awaited(now, patience).then_some(*node);
-        let awaited: Vec<NodeId> = self.peers.iter().filter_map(awaited).collect();
-        for node in awaited {
-            self.conclude_alive(now, node, effects);
+        let verdict_timeout = self.settings.patience;
+        let if_overdue =
+            |(node, peer): (&NodeId, &PeerState)| peer.is_verdict_overdue(now, verdict_timeout).then_some(*node);
+        let overdue: Vec<NodeId> = self.peers.iter().filter_map(if_overdue).collect();
+        for node in overdue {
+            self.report_alive(now, node, effects);
         }
         if was_paused {
             // The pause may explain the missing heartbeats, so give the peers until the next ticks.
             self.peers.values_mut().for_each(|peer| peer.overdue_ticks = 0);
-            self.raft.iter_mut().for_each(|raft| raft.overdue_ticks = 0);
+            self.leader_state.iter_mut().for_each(|leader_state| leader_state.overdue_ticks = 0);
             return;
         }
         for (node, peer) in &mut self.peers {
-            if peer.count_tick(now, self.settings.suspicion)
-                && peer.suspicion.is_none_or(|cause| cause == Cause::RaftSilence)
+            if peer.record_tick(now, self.settings.suspicion)
+                && peer.suspicion.is_none_or(|cause| cause == ElectionCause::RaftSilence)
             {
-                peer.suspicion = Some(Cause::Silence);
-                effects.push(Effect::Suspected { node: *node, cause: Cause::Silence });
+                peer.suspicion = Some(ElectionCause::Silence);
+                effects.push(Effect::Suspected { node: *node, cause: ElectionCause::Silence });
             }
         }
-        if let Some(raft) = &mut self.raft
-            && let Some(peer) = self.peers.get_mut(&raft.leader)
+        if let Some(leader_state) = &mut self.leader_state
+            && let Some(peer) = self.peers.get_mut(&leader_state.leader)
         {
-            let is_late = now.since(raft.last_append) > self.settings.lease;
-            raft.overdue_ticks = if is_late { raft.overdue_ticks.saturating_add(1) } else { 0 };
-            if raft.overdue_ticks >= OVERDUE_TICKS && peer.suspicion.is_none() {
+            let is_overdue = now.since(leader_state.last_append) > self.settings.lease;
+            leader_state.overdue_ticks = if is_overdue { leader_state.overdue_ticks.saturating_add(1) } else { 0 };
+            if leader_state.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion.is_none() {
                 // A leader known only from the log has sent neither appends nor heartbeats, so report it as entirely
                 // unresponsive.
-                let cause = if peer.heard.is_some() { Cause::RaftSilence } else { Cause::Silence };
+                let cause =
+                    if peer.last_heartbeat.is_some() { ElectionCause::RaftSilence } else { ElectionCause::Silence };
                 peer.suspicion = Some(cause);
-                effects.push(Effect::Suspected { node: raft.leader, cause });
+                effects.push(Effect::Suspected { node: leader_state.leader, cause });
             }
         }
     }
 
     /// Whether the gap since the last tick is long enough to imply a process pause.
-    fn is_late(&self, now: Moment) -> bool {
+    fn is_tick_late(&self, now: MonotonicTime) -> bool {
         self.last_tick.is_some_and(|last| now.since(last) > self.settings.tick + self.settings.suspicion / 3)
     }
 
     /// Whether the process was just paused, in which case incoming messages may still be unread.
-    fn was_paused(&self, now: Moment) -> bool {
-        self.last_tick_was_late || self.is_late(now)
+    fn was_paused(&self, now: MonotonicTime) -> bool {
+        self.last_tick_was_late || self.is_tick_late(now)
     }
 
     /// Whether the node's heartbeat timeout has elapsed. For a node that has never sent a heartbeat, it is measured
     /// from local startup.
-    fn is_silent(&self, now: Moment, node: NodeId) -> bool {
-        self.last_heard(node).or(self.started).is_some_and(|since| now.since(since) > self.settings.suspicion)
+    fn is_unresponsive(&self, now: MonotonicTime, node: NodeId) -> bool {
+        self.last_heard(node).or(self.started_at).is_some_and(|since| now.since(since) > self.settings.suspicion)
     }
 
     /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.
-    fn conclude_alive(&mut self, now: Moment, node: NodeId, effects: &mut Vec<Effect>) {
-        let raft_is_silent =
-            self.raft.is_some_and(|raft| raft.leader == node && now.since(raft.last_append) > self.settings.lease);
-        let finding = if raft_is_silent { Finding::RaftSilent } else { Finding::Alive };
+    fn report_alive(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<Effect>) {
+        let is_raft_stalled = self.leader_state.is_some_and(|leader_state| {
+            leader_state.leader == node && now.since(leader_state.last_append) > self.settings.lease
+        });
+        let verdict = if is_raft_stalled { ProbeVerdict::RaftSilent } else { ProbeVerdict::Alive };
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.conclude(node, finding, effects);
+            peer.report_verdict(node, verdict, effects);
         }
     }
 }

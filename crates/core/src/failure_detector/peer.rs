@@ -4,27 +4,27 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{Cause, Finding, RoundId};
-use image_cloud_base::time::Moment;
+use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict, RoundId};
+use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, OVERDUE_TICKS};
+use super::{Effect, OVERDUE_TICK_THRESHOLD};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Peer {
+pub(super) struct PeerState {
     /// When the last heartbeat arrived, or `None` before the first.
-    pub heard: Option<Moment>,
+    pub last_heartbeat: Option<MonotonicTime>,
     /// Number of consecutive ticks on which the heartbeat was overdue.
     pub overdue_ticks: u8,
     /// The cause of the current suspicion, if any.
-    pub suspicion: Option<Cause>,
-    pub probing: Option<Probing>,
-    connection: Connection,
+    pub suspicion: Option<ElectionCause>,
+    pub probe_series: Option<ProbeSeries>,
+    connection: ConnectionState,
     /// Rounds waiting for a verdict on this peer, with their request times. Only each initiator's latest round is kept.
-    asked: BTreeMap<NodeId, (RoundId, Moment)>,
+    pending_rounds: BTreeMap<NodeId, (RoundId, MonotonicTime)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Connection {
+enum ConnectionState {
     #[default]
     Open,
     Closed,
@@ -32,77 +32,78 @@ enum Connection {
 
 /// An in-progress series of probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Probing {
+pub(super) struct ProbeSeries {
     /// Remaining probes, including the current one.
-    pub tries_left: u32,
+    pub attempts_left: u32,
     /// Activity from the peer since the current probe started.
-    heard_since: HeardSince,
+    activity: ProbeActivity,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum HeardSince {
-    Nothing,
+enum ProbeActivity {
+    Idle,
     Heartbeat,
 }
 
-impl Peer {
-    pub fn hear(&mut self, now: Moment) {
-        self.heard = Some(now);
-        self.connection = Connection::Open;
-        if let Some(probing) = &mut self.probing {
-            probing.heard_since = HeardSince::Heartbeat;
+impl PeerState {
+    pub fn record_heartbeat(&mut self, now: MonotonicTime) {
+        self.last_heartbeat = Some(now);
+        self.connection = ConnectionState::Open;
+        if let Some(probe_series) = &mut self.probe_series {
+            probe_series.activity = ProbeActivity::Heartbeat;
         }
     }
 
     /// Records that the connection closed and starts a new probe series, replacing any in progress.
-    pub fn close(&mut self, tries: u32) {
-        self.connection = Connection::Closed;
-        self.probing = Some(Probing { tries_left: tries, heard_since: HeardSince::Nothing });
+    pub fn record_close(&mut self, attempts: u32) {
+        self.connection = ConnectionState::Closed;
+        self.probe_series = Some(ProbeSeries { attempts_left: attempts, activity: ProbeActivity::Idle });
     }
 
     /// Registers a round as waiting for a verdict. Returns whether a probe must be sent.
-    pub fn ask(&mut self, now: Moment, round: RoundId, tries: u32) -> bool {
-        self.asked.insert(round.caller, (round, now));
-        let is_under_way = self.probing.is_some();
-        if !is_under_way {
+    pub fn request_verdict(&mut self, now: MonotonicTime, round: RoundId, attempts: u32) -> bool {
+        self.pending_rounds.insert(round.caller, (round, now));
+        let is_probing = self.probe_series.is_some();
+        if !is_probing {
             // One probe is enough while the connection is open. If the peer dies now, the connection closes, which
             // starts a new series.
-            let tries_left = if self.connection == Connection::Closed { tries } else { 1 };
-            self.probing = Some(Probing { tries_left, heard_since: HeardSince::Nothing });
+            let attempts_left = if self.connection == ConnectionState::Closed { attempts } else { 1 };
+            self.probe_series = Some(ProbeSeries { attempts_left, activity: ProbeActivity::Idle });
         }
-        !is_under_way
+        !is_probing
     }
 
-    /// Whether any round has waited at least `patience` for a verdict.
-    pub fn is_awaited(&self, now: Moment, patience: Duration) -> bool {
-        self.asked.values().any(|(_, since)| now.since(*since) >= patience)
+    /// Whether any round has waited at least `timeout` for a verdict.
+    pub fn is_verdict_overdue(&self, now: MonotonicTime, timeout: Duration) -> bool {
+        self.pending_rounds.values().any(|(_, since)| now.since(*since) >= timeout)
     }
 
     /// Starts the next probe in the series.
-    pub fn begin_probe(&mut self) {
-        if let Some(probing) = &mut self.probing {
-            probing.heard_since = HeardSince::Nothing;
+    pub fn start_probe(&mut self) {
+        if let Some(probe_series) = &mut self.probe_series {
+            probe_series.activity = ProbeActivity::Idle;
         }
     }
 
     /// Whether a heartbeat arrived after the current probe started. It overrides a refused connection, because the node
     /// may have just restarted.
-    pub fn was_heard_since_the_probe(&self) -> bool {
-        self.probing.is_some_and(|probing| probing.heard_since == HeardSince::Heartbeat)
+    pub fn has_heartbeat_since_probe(&self) -> bool {
+        self.probe_series.is_some_and(|probe_series| probe_series.activity == ProbeActivity::Heartbeat)
     }
 
     /// Ends the probe series and reports the verdict to all waiting rounds.
-    pub fn conclude(&mut self, node: NodeId, finding: Finding, effects: &mut Vec<Effect>) {
-        self.probing = None;
-        for (round, _) in std::mem::take(&mut self.asked).into_values() {
-            effects.push(Effect::Found { round, node, finding });
+    pub fn report_verdict(&mut self, node: NodeId, verdict: ProbeVerdict, effects: &mut Vec<Effect>) {
+        self.probe_series = None;
+        for (round, _) in std::mem::take(&mut self.pending_rounds).into_values() {
+            effects.push(Effect::Found { round, node, finding: verdict });
         }
     }
 
     /// Records a tick. Returns whether the heartbeat has been overdue for enough consecutive ticks.
-    pub fn count_tick(&mut self, now: Moment, suspicion: Duration) -> bool {
-        let is_silent = self.heard.is_some_and(|heard| now.since(heard) > suspicion);
-        self.overdue_ticks = if is_silent { self.overdue_ticks.saturating_add(1).min(OVERDUE_TICKS) } else { 0 };
-        self.overdue_ticks >= OVERDUE_TICKS
+    pub fn record_tick(&mut self, now: MonotonicTime, timeout: Duration) -> bool {
+        let is_overdue = self.last_heartbeat.is_some_and(|last_heartbeat| now.since(last_heartbeat) > timeout);
+        self.overdue_ticks =
+            if is_overdue { self.overdue_ticks.saturating_add(1).min(OVERDUE_TICK_THRESHOLD) } else { 0 };
+        self.overdue_ticks >= OVERDUE_TICK_THRESHOLD
     }
 }

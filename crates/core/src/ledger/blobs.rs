@@ -1,7 +1,7 @@
 //! Blob references: which blobs the nodes must store, for which owner, and each owner's total size.
 
 use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::{KeptFile, KeptOffer};
+use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -12,84 +12,85 @@ const OFFER_BYTES: u64 = 512;
 
 /// Reference counts and per-owner sizes of the blobs referenced by one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct KeptFiles {
+pub(super) struct BlobRefCounts {
     /// Reference count per owner and blob.
-    named: OrdMap<(UserId, KeptFile), u64>,
+    ref_counts: OrdMap<(UserId, BlobRef), u64>,
     /// Total size of each owner's blobs, in bytes.
     bytes: OrdMap<UserId, u64>,
 }
 
-impl KeptFiles {
-    pub fn add(&mut self, owner: UserId, file: KeptFile) {
-        let times = self.named.entry((owner, file)).or_default();
-        *times += 1;
-        if *times == 1 {
+impl BlobRefCounts {
+    pub fn add(&mut self, owner: UserId, blob: BlobRef) {
+        let count = self.ref_counts.entry((owner, blob)).or_default();
+        *count += 1;
+        if *count == 1 {
             let bytes = self.bytes.entry(owner).or_default();
-            *bytes = bytes.saturating_add(file.bytes);
+            *bytes = bytes.saturating_add(blob.bytes);
         }
     }
 
-    pub fn remove(&mut self, owner: UserId, file: KeptFile) {
-        match self.named.get(&(owner, file)).copied() {
-            Some(times) if times > 1 => _ = self.named.insert((owner, file), times - 1),
+    pub fn remove(&mut self, owner: UserId, blob: BlobRef) {
+        match self.ref_counts.get(&(owner, blob)).copied() {
+            Some(count) if count > 1 => _ = self.ref_counts.insert((owner, blob), count - 1),
             _ => {
-                self.named.remove(&(owner, file));
-                let left = self.bytes_of(owner).saturating_sub(file.bytes);
-                if left == 0 {
+                self.ref_counts.remove(&(owner, blob));
+                let remaining = self.owner_bytes(owner).saturating_sub(blob.bytes);
+                if remaining == 0 {
                     self.bytes.remove(&owner)
                 } else {
-                    self.bytes.insert(owner, left)
+                    self.bytes.insert(owner, remaining)
                 };
             }
         }
     }
 
-    pub fn bytes_of(&self, owner: UserId) -> u64 {
+    pub fn owner_bytes(&self, owner: UserId) -> u64 {
         self.bytes.get(&owner).copied().unwrap_or_default()
     }
 
     /// Returns the owner's total blob size if this blob were added.
-    pub fn bytes_with(&self, owner: UserId, file: KeptFile) -> u64 {
-        self.bytes_of(owner).saturating_add(if self.contains(owner, file) { 0 } else { file.bytes })
+    pub fn owner_bytes_with(&self, owner: UserId, blob: BlobRef) -> u64 {
+        self.owner_bytes(owner).saturating_add(if self.contains(owner, blob) { 0 } else { blob.bytes })
     }
 
-    pub fn contains(&self, owner: UserId, file: KeptFile) -> bool {
-        self.named.contains_key(&(owner, file))
+    pub fn contains(&self, owner: UserId, blob: BlobRef) -> bool {
+        self.ref_counts.contains_key(&(owner, blob))
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (UserId, KeptFile)> {
-        self.named.keys().copied()
+    pub fn iter(&self) -> impl Iterator<Item = (UserId, BlobRef)> {
+        self.ref_counts.keys().copied()
     }
 }
 
 /// The blobs referenced by open offers. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredKept")]
-pub struct Kept {
+#[serde(rename = "Kept")]
+pub struct OfferBlobs {
     /// The owner and blob of each open offer, keyed by inbox item number.
-    offers: OrdMap<u64, (UserId, KeptOffer)>,
+    offers: OrdMap<u64, (UserId, OfferBlob)>,
     #[serde(skip_serializing)]
-    files: KeptFiles,
+    files: BlobRefCounts,
 }
 
 /// The snapshot representation of the table, without the derived reference counts.
 #[derive(Deserialize)]
 struct StoredKept {
     #[serde(deserialize_with = "snapshot_serde::map::<u64, _, _, _>")]
-    offers: OrdMap<u64, (UserId, KeptOffer)>,
+    offers: OrdMap<u64, (UserId, OfferBlob)>,
 }
 
-impl From<StoredKept> for Kept {
-    fn from(StoredKept { offers }: StoredKept) -> Kept {
-        let mut table = Kept::default();
+impl From<StoredKept> for OfferBlobs {
+    fn from(StoredKept { offers }: StoredKept) -> OfferBlobs {
+        let mut table = OfferBlobs::default();
         offers.into_iter().for_each(|(number, (owner, offer))| table.insert(number, owner, offer));
         table
     }
 }
 
-impl Kept {
+impl OfferBlobs {
     /// Sets an offer's blob, replacing any previous one.
-    pub(super) fn insert(&mut self, number: u64, owner: UserId, offer: KeptOffer) {
+    pub(super) fn insert(&mut self, number: u64, owner: UserId, offer: OfferBlob) {
         self.remove(number);
         self.files.add(owner, offer.file);
         self.offers.insert(number, (owner, offer));
@@ -102,16 +103,16 @@ impl Kept {
         }
     }
 
-    pub(super) fn files(&self) -> &KeptFiles {
+    pub(super) fn blobs(&self) -> &BlobRefCounts {
         &self.files
     }
 
     /// Returns the blob of the offer with this number.
-    pub fn offer(&self, number: u64) -> Option<&KeptOffer> {
+    pub fn offer(&self, number: u64) -> Option<&OfferBlob> {
         self.offers.get(&number).map(|(_, offer)| offer)
     }
 
-    pub(super) fn owner_and_file(&self, number: u64) -> Option<(UserId, KeptFile)> {
+    pub(super) fn owner_and_blob(&self, number: u64) -> Option<(UserId, BlobRef)> {
         self.offers.get(&number).map(|(owner, offer)| (*owner, offer.file))
     }
 

@@ -23,12 +23,12 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::ledger::RefusedWhy;
+use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{
-    AuditEntry, ImageAction, ImageCommand, ImageDone, ImageRecord, Link, MOST_RIGHTS, MOST_VIEWS, Right, WrapTerms,
-    check_rights, first_link,
+    AuditEntry, ImageAction, ImageCommand, ImageOutcome, ImageRecord, Link, MAX_RIGHTS, MAX_VIEWS, Right, WrapTerms,
+    check_rights, genesis_link,
 };
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
@@ -39,27 +39,27 @@ const RECORD_BYTES: u64 = 512;
 /// Approximate size of one user's rights.
 const RIGHT_BYTES: u64 = 192;
 /// Approximate size of an audit entry.
-const ENTRY_BYTES: u64 = 384;
+const AUDIT_ENTRY_BYTES: u64 = 384;
 
 /// Approximate quota for one owner's image records: 64 MiB, or about 170,000 audit entries. Prevents a single owner
 /// from filling the ledger.
-pub(super) const BYTES_OF_AN_OWNER: u64 = 64 << 20;
+pub(super) const MAX_BYTES_PER_OWNER: u64 = 64 << 20;
 
 /// Maximum number of lease returns per user and image. A returned lease costs no views but adds two audit entries, so
 /// without a limit a recipient could exhaust the owner's quota.
-const RETURNS_PER_USER: u64 = 64;
+const MAX_RETURNS_PER_USER: u64 = 64;
 
 /// Maximum number of records removed per log entry, to bound apply latency. Later entries remove the rest.
-const FORGOTTEN_AT_ONCE: usize = 1024;
+const MAX_EXPIRIES_PER_ENTRY: usize = 1024;
 
 /// Image records and their derived indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredImages")]
-pub(super) struct Images {
-    records: OrdMap<ImageId, Record>,
+pub(super) struct ImageTable {
+    records: OrdMap<ImageId, ImageState>,
     /// Expiry index: when each record can be removed.
     #[serde(skip_serializing)]
-    due: OrdSet<(Date, ImageId)>,
+    due: OrdSet<(UnixMillis, ImageId)>,
     /// Index of images by owner.
     #[serde(skip_serializing)]
     owned: OrdSet<(UserId, ImageId)>,
@@ -74,24 +74,25 @@ pub(super) struct Images {
 #[derive(Deserialize)]
 struct StoredImages {
     #[serde(deserialize_with = "snapshot_serde::map::<ImageId, _, _, _>")]
-    records: OrdMap<ImageId, Record>,
+    records: OrdMap<ImageId, ImageState>,
 }
 
-impl From<StoredImages> for Images {
-    fn from(StoredImages { records }: StoredImages) -> Images {
-        let due = records.iter().filter_map(|(image, record)| Some((record.removable_from()?, *image))).collect();
+impl From<StoredImages> for ImageTable {
+    fn from(StoredImages { records }: StoredImages) -> ImageTable {
+        let due = records.iter().filter_map(|(image, record)| Some((record.removable_at()?, *image))).collect();
         let owned = records.iter().map(|(image, record)| (record.terms.owner, *image)).collect();
         let mut bytes: OrdMap<UserId, u64> = OrdMap::new();
         for record in records.values() {
             *bytes.entry(record.terms.owner).or_default() += record.footprint_bytes();
         }
         let footprint_bytes = bytes.values().sum();
-        Images { records, due, owned, bytes, footprint_bytes }
+        ImageTable { records, due, owned, bytes, footprint_bytes }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+#[serde(rename = "Record")]
+struct ImageState {
     terms: WrapTerms,
     standing: RightsState,
     #[serde(deserialize_with = "snapshot_serde::vector")]
@@ -101,13 +102,14 @@ struct Record {
     done: OrdMap<(UserId, RequestId), u64>,
     /// Returned views per lease, keyed by the request that created the lease.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
-    returned: OrdMap<(UserId, RequestId), Returned>,
+    returned: OrdMap<(UserId, RequestId), LeaseReturns>,
     link: Link,
 }
 
 /// The number of views returned from one lease, and the number of returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Returned {
+#[serde(rename = "Returned")]
+struct LeaseReturns {
     views: u64,
     times: u64,
 }
@@ -115,100 +117,111 @@ struct Returned {
 /// The current rights to an image. Commands modify a cheap copy, which is discarded if the command is rejected midway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RightsState {
-    expires: Option<Date>,
+    expires: Option<UnixMillis>,
     rights: BTreeMap<UserId, Right>,
     leases_returnable: bool,
 }
 
 /// A lease whose views can still be returned.
 struct ReturnableLease {
-    at: Date,
-    for_ms: u64,
+    leased_at: UnixMillis,
+    duration_ms: u64,
     /// Number of views that can still be returned.
     views: u64,
 }
 
 /// An image command and all inputs, other than the tables, that determine its result.
-pub(super) struct Asked<'a> {
+pub(super) struct ImageCommandContext<'a> {
     /// Log index of the command's entry.
     pub commit: u64,
     /// The user who issued the command.
-    pub by: UserId,
+    pub caller: UserId,
     pub id: RequestId,
     pub command: &'a ImageCommand,
     /// The highest timestamp of any entry so far. Anything expired by this time stays expired.
-    pub latest_date: Date,
+    pub max_timestamp: UnixMillis,
     /// This entry's timestamp. Recorded in the audit chain and used to check lease expiry.
-    pub entry_date: Date,
+    pub entry_timestamp: UnixMillis,
 }
 
-impl Record {
-    fn new(image: ImageId, terms: &WrapTerms) -> Record {
-        Record {
+impl ImageState {
+    fn new(image: ImageId, terms: &WrapTerms) -> ImageState {
+        ImageState {
             terms: terms.clone(),
             standing: RightsState::new(terms),
             audit: Vector::new(),
             done: OrdMap::new(),
             returned: OrdMap::new(),
-            link: first_link(image, terms),
+            link: genesis_link(image, terms),
         }
     }
 
     /// Creates an image's first record from its wrap, unless the wrap has expired. The expiry is revealed only to the
     /// owner and the users listed in the wrap.
-    fn from_wrap(image: ImageId, terms: &WrapTerms, by: UserId, latest_date: Date) -> Result<Record, RefusedWhy> {
-        if terms.expires.is_some_and(|expires| expires <= latest_date) {
-            let is_named = terms.owner == by || terms.rights.contains_key(&by);
-            return Err(if is_named { RefusedWhy::Expired } else { RefusedWhy::NoRight });
+    fn from_wrap(
+        image: ImageId,
+        terms: &WrapTerms,
+        caller: UserId,
+        max_timestamp: UnixMillis,
+    ) -> Result<ImageState, LedgerError> {
+        if terms.expires.is_some_and(|expires| expires <= max_timestamp) {
+            let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
+            return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
         }
         // Nodes run the same check when sealing, so a wrap that fails it was not created by a node.
         check_rights(&terms.rights)?;
-        Ok(Record::new(image, terms))
+        Ok(ImageState::new(image, terms))
     }
 
     /// When the record can be removed, or `None` if it is permanent.
-    fn removable_from(&self) -> Option<Date> {
+    fn removable_at(&self) -> Option<UnixMillis> {
         Some(self.terms.expires?.max(self.standing.expires?))
     }
 
     fn footprint_bytes(&self) -> u64 {
         let rights = (self.standing.rights.len() + self.returned.len()) as u64;
-        RECORD_BYTES + RIGHT_BYTES * rights + ENTRY_BYTES * self.audit.len() as u64
+        RECORD_BYTES + RIGHT_BYTES * rights + AUDIT_ENTRY_BYTES * self.audit.len() as u64
     }
 
     /// Returns the audit entry of an already applied request, or an error if its ID was used for a different action.
-    fn repeated(&self, by: UserId, id: RequestId, action: &ImageAction) -> Option<Result<&AuditEntry, RefusedWhy>> {
-        let number = *self.done.get(&(by, id))?;
+    fn find_duplicate(
+        &self,
+        caller: UserId,
+        id: RequestId,
+        action: &ImageAction,
+    ) -> Option<Result<&AuditEntry, LedgerError>> {
+        let number = *self.done.get(&(caller, id))?;
         let entry = self.audit.get(number as usize - 1)?;
-        Some(if entry.action == *action { Ok(entry) } else { Err(RefusedWhy::IdReused) })
+        Some(if entry.action == *action { Ok(entry) } else { Err(LedgerError::IdReused) })
     }
 
     /// Returns the lease created by the given request, or `None` if there is none or the user has reached the return
     /// limit.
-    fn lease(&self, by: UserId, id: RequestId) -> Option<ReturnableLease> {
-        let number = *self.done.get(&(by, id))?;
-        let AuditEntry { at, action: ImageAction::Lease { views, for_ms }, .. } =
+    fn returnable_lease(&self, caller: UserId, id: RequestId) -> Option<ReturnableLease> {
+        let number = *self.done.get(&(caller, id))?;
+        let AuditEntry { at: leased_at, action: ImageAction::Lease { views, for_ms: duration_ms }, .. } =
             *self.audit.get(number as usize - 1)?
         else {
             return None;
         };
-        let (first, last) = ((by, RequestId([0; 16])), (by, RequestId([255; 16])));
-        let times: u64 = self.returned.range(first..=last).map(|(_, returned)| returned.times).sum();
-        let returned = self.returned.get(&(by, id)).copied().unwrap_or_default();
+        let (first, last) = ((caller, RequestId([0; 16])), (caller, RequestId([255; 16])));
+        let return_count: u64 = self.returned.range(first..=last).map(|(_, returned)| returned.times).sum();
+        let returned = self.returned.get(&(caller, id)).copied().unwrap_or_default();
         let views = views.checked_sub(returned.views)?;
-        (times < RETURNS_PER_USER).then_some(ReturnableLease { at, for_ms, views })
+        (return_count < MAX_RETURNS_PER_USER).then_some(ReturnableLease { leased_at, duration_ms, views })
     }
 
     /// Appends an applied command to the audit chain.
-    fn append_to_audit(&mut self, asked: &Asked<'_>, right: Option<Right>) {
+    fn append_to_audit(&mut self, context: &ImageCommandContext<'_>, right: Option<Right>) {
         let number = self.audit.len() as u64 + 1;
-        let Asked { commit, by, id, command, entry_date, .. } = *asked;
+        let ImageCommandContext { commit, caller, id, command, entry_timestamp, .. } = *context;
         let (node, action) = (command.node, command.action);
-        let mut entry = AuditEntry { number, commit, at: entry_date, by, node, id, action, right, link: self.link };
-        entry.link = entry.link_behind(self.link);
+        let mut entry =
+            AuditEntry { number, commit, at: entry_timestamp, by: caller, node, id, action, right, link: self.link };
+        entry.link = entry.compute_link(self.link);
         self.link = entry.link;
         self.audit.push_back(entry);
-        self.done.insert((by, id), number);
+        self.done.insert((caller, id), number);
     }
 
     fn to_image_record(&self) -> ImageRecord {
@@ -225,7 +238,7 @@ impl Record {
 
 impl RightsState {
     fn new(terms: &WrapTerms) -> RightsState {
-        let rights = terms.rights.iter().map(|(user, views)| (*user, Right::of(*views))).collect();
+        let rights = terms.rights.iter().map(|(user, views)| (*user, Right::with_views(*views))).collect();
         let WrapTerms { expires, leases_returnable, .. } = *terms;
         RightsState { expires, rights, leases_returnable }
     }
@@ -233,37 +246,39 @@ impl RightsState {
     /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageAction::Return`] refers to.
     fn perform(
         &mut self,
-        asked: &Asked<'_>,
+        context: &ImageCommandContext<'_>,
         owner: UserId,
         lease: Option<ReturnableLease>,
-    ) -> Result<Option<Right>, RefusedWhy> {
-        let by = asked.by;
-        let is_owner = by == owner;
-        let action = &asked.command.action;
-        if !is_owner && !self.rights.contains_key(&by) {
-            return Err(RefusedWhy::NoRight);
+    ) -> Result<Option<Right>, LedgerError> {
+        let caller = context.caller;
+        let is_owner = caller == owner;
+        let action = &context.command.action;
+        if !is_owner && !self.rights.contains_key(&caller) {
+            return Err(LedgerError::NoRight);
         }
-        if !is_owner && action.is_the_owners() {
-            return Err(RefusedWhy::NotTheOwner);
+        if !is_owner && action.is_owner_only() {
+            return Err(LedgerError::NotTheOwner);
         }
         match *action {
-            ImageAction::View => self.spend(by, asked.latest_date, 1, |right| right.spent += 1).map(Some),
+            ImageAction::View => self.spend(caller, context.max_timestamp, 1, |right| right.spent += 1).map(Some),
             ImageAction::Lease { views, .. } => {
-                self.spend(by, asked.latest_date, views, |right| right.leased += views).map(Some)
+                self.spend(caller, context.max_timestamp, views, |right| right.leased += views).map(Some)
             }
             ImageAction::Burn => {
-                let right = self.rights.get_mut(&by).ok_or(RefusedWhy::NoRight)?;
+                let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
                 right.burnt += std::mem::take(&mut right.left);
                 Ok(Some(*right))
             }
-            ImageAction::Return { views, .. } => self.give_back(by, asked.entry_date, lease, views).map(Some),
+            ImageAction::Return { views, .. } => {
+                self.return_views(caller, context.entry_timestamp, lease, views).map(Some)
+            }
             ImageAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
-                self.set_left(user, left.checked_add(views).ok_or(RefusedWhy::TooManyViews)?).map(Some)
+                self.set_left(user, left.checked_add(views).ok_or(LedgerError::TooManyViews)?).map(Some)
             }
             ImageAction::SetQuota { user, left } => self.set_left(user, left).map(Some),
             ImageAction::Revoke { user } => {
-                let right = self.rights.get_mut(&user).ok_or(RefusedWhy::NotNamed)?;
+                let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
                 right.revoked += std::mem::take(&mut right.left);
                 right.is_revoked = true;
                 Ok(Some(*right))
@@ -279,178 +294,185 @@ impl RightsState {
         }
     }
 
-    /// Deducts `views` from the remaining views. `count` records them as spent or leased.
+    /// Deducts `views` from the remaining views. `record_usage` records them as spent or leased.
     fn spend(
         &mut self,
-        by: UserId,
-        latest_date: Date,
+        caller: UserId,
+        max_timestamp: UnixMillis,
         views: u64,
-        count: impl FnOnce(&mut Right),
-    ) -> Result<Right, RefusedWhy> {
-        let right = self.rights.get_mut(&by).ok_or(RefusedWhy::NoRight)?;
-        if self.expires.is_some_and(|expires| expires <= latest_date) {
-            return Err(RefusedWhy::Expired);
+        record_usage: impl FnOnce(&mut Right),
+    ) -> Result<Right, LedgerError> {
+        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
+        if self.expires.is_some_and(|expires| expires <= max_timestamp) {
+            return Err(LedgerError::Expired);
         }
         match right.left {
-            0 if right.is_revoked => return Err(RefusedWhy::RightRevoked),
-            0 => return Err(RefusedWhy::NoneLeft),
-            left if views == 0 || views > left => return Err(RefusedWhy::NotSoMany { left }),
+            0 if right.is_revoked => return Err(LedgerError::RightRevoked),
+            0 => return Err(LedgerError::NoneLeft),
+            left if views == 0 || views > left => return Err(LedgerError::NotSoMany { left }),
             _ => {}
         }
         right.left -= views;
-        count(right);
+        record_usage(right);
         Ok(*right)
     }
 
-    fn give_back(
+    fn return_views(
         &mut self,
-        by: UserId,
-        entry_date: Date,
+        caller: UserId,
+        entry_timestamp: UnixMillis,
         lease: Option<ReturnableLease>,
         views: u64,
-    ) -> Result<Right, RefusedWhy> {
-        let ReturnableLease { at, for_ms, views: left } = lease.ok_or(RefusedWhy::NotReturnable)?;
-        if !self.leases_returnable || until(at, for_ms, self.expires) <= entry_date {
-            return Err(RefusedWhy::NotReturnable);
+    ) -> Result<Right, LedgerError> {
+        let ReturnableLease { leased_at, duration_ms, views: left } = lease.ok_or(LedgerError::NotReturnable)?;
+        if !self.leases_returnable || lease_end(leased_at, duration_ms, self.expires) <= entry_timestamp {
+            return Err(LedgerError::NotReturnable);
         }
         if views == 0 || views > left {
-            return Err(RefusedWhy::NotSoMany { left });
+            return Err(LedgerError::NotSoMany { left });
         }
-        let right = self.rights.get_mut(&by).ok_or(RefusedWhy::NoRight)?;
-        right.leased = right.leased.checked_sub(views).ok_or(RefusedWhy::NotReturnable)?;
+        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
+        right.leased = right.leased.checked_sub(views).ok_or(LedgerError::NotReturnable)?;
         // A revoked right stays revoked: views returned to it count as revoked.
         *(if right.is_revoked { &mut right.revoked } else { &mut right.left }) += views;
         Ok(*right)
     }
 
     /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
-    fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, RefusedWhy> {
-        let known = self.rights.get(&user).copied();
-        if known.is_none() && self.rights.len() >= MOST_RIGHTS {
-            return Err(RefusedWhy::TooManyRights);
+    fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, LedgerError> {
+        let existing = self.rights.get(&user).copied();
+        if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
+            return Err(LedgerError::TooManyRights);
         }
-        let mut right = known.unwrap_or_default();
-        let more = left.saturating_sub(right.left);
-        if more > MOST_VIEWS || right.granted + more > MOST_VIEWS {
-            return Err(RefusedWhy::TooManyViews);
+        let mut right = existing.unwrap_or_default();
+        let increase = left.saturating_sub(right.left);
+        if increase > MAX_VIEWS || right.granted + increase > MAX_VIEWS {
+            return Err(LedgerError::TooManyViews);
         }
-        right.granted += more;
+        right.granted += increase;
         right.revoked += right.left.saturating_sub(left);
         right.left = left;
-        right.is_revoked = right.is_revoked && more == 0;
+        right.is_revoked = right.is_revoked && increase == 0;
         self.rights.insert(user, right);
         Ok(right)
     }
 }
 
-/// Returns when a lease ends: after `for_ms`, or when the image expires if that is earlier.
-fn until(at: Date, for_ms: u64, expires: Option<Date>) -> Date {
-    let until = Date(at.0.saturating_add(for_ms));
-    expires.map_or(until, |expires| expires.min(until))
+/// Returns when a lease ends: after `duration_ms`, or when the image expires if that is earlier.
+fn lease_end(leased_at: UnixMillis, duration_ms: u64, expires: Option<UnixMillis>) -> UnixMillis {
+    let end = UnixMillis(leased_at.0.saturating_add(duration_ms));
+    expires.map_or(end, |expires| expires.min(end))
 }
 
-impl Images {
+impl ImageTable {
     /// Applies a command. Idempotent per request ID.
     pub fn apply(
         &mut self,
-        asked: &Asked<'_>,
-        may_have_rights: impl Fn(UserId) -> bool,
-    ) -> Result<Applied, RefusedWhy> {
-        let (image, action) = (asked.command.image, &asked.command.action);
-        let known = self.records.get(&image);
-        if let Some(repeated) = known.and_then(|record| record.repeated(asked.by, asked.id, action)) {
-            let (expires, entry) = (known.and_then(|record| record.standing.expires), repeated?);
-            let done = done(entry.at, &entry.action, entry.right, expires);
-            return Ok(Applied { commit: entry.commit, done, leaves_a_trace: true });
+        context: &ImageCommandContext<'_>,
+        can_hold_rights: impl Fn(UserId) -> bool,
+    ) -> Result<AppliedCommand, LedgerError> {
+        let (image, action) = (context.command.image, &context.command.action);
+        let existing = self.records.get(&image);
+        if let Some(duplicate) = existing.and_then(|record| record.find_duplicate(context.caller, context.id, action)) {
+            let (expires, entry) = (existing.and_then(|record| record.standing.expires), duplicate?);
+            let output = build_output(entry.at, &entry.action, entry.right, expires);
+            return Ok(AppliedCommand { commit: entry.commit, output, is_recorded: true });
         }
-        let without_trace = |done| Ok(Applied { commit: asked.commit, done, leaves_a_trace: false });
+        let unrecorded = |output| Ok(AppliedCommand { commit: context.commit, output, is_recorded: false });
         // The node omits the terms if it has seen a record. If that record was removed, do not reveal that it existed.
-        let terms = known.map(|record| &record.terms).or(asked.command.terms.as_ref()).ok_or(RefusedWhy::NoRight)?;
-        if is_owners_view(terms, asked.by, action) {
+        let terms =
+            existing.map(|record| &record.terms).or(context.command.terms.as_ref()).ok_or(LedgerError::NoRight)?;
+        if is_owner_view(terms, context.caller, action) {
             // The owner's own views are not counted, so nothing is stored.
-            return without_trace(ImageDone { right: None, until: None });
+            return unrecorded(ImageOutcome { right: None, until: None });
         }
         let owner = terms.owner;
-        let fresh = match known {
+        let new_record = match existing {
             Some(_) => None,
-            None => Some(Record::from_wrap(image, terms, asked.by, asked.latest_date)?),
+            None => Some(ImageState::from_wrap(image, terms, context.caller, context.max_timestamp)?),
         };
-        let Some(record) = known.or(fresh.as_ref()) else { return Err(RefusedWhy::NoRight) };
+        let Some(record) = existing.or(new_record.as_ref()) else { return Err(LedgerError::NoRight) };
         if let ImageAction::Grant { user, .. } | ImageAction::SetQuota { user, .. } = action
-            && owner == asked.by
-            && !may_have_rights(*user)
+            && owner == context.caller
+            && !can_hold_rights(*user)
         {
-            return Err(RefusedWhy::NoSuchUser);
+            return Err(LedgerError::NoSuchUser);
         }
         let lease = match *action {
-            ImageAction::Return { lease, .. } => record.lease(asked.by, lease),
+            ImageAction::Return { lease, .. } => record.returnable_lease(context.caller, lease),
             _ => None,
         };
-        let mut standing = record.standing.clone();
-        let right = standing.perform(asked, owner, lease)?;
-        let done = done(asked.entry_date, action, right, standing.expires);
-        if standing == record.standing {
+        let mut updated = record.standing.clone();
+        let right = updated.perform(context, owner, lease)?;
+        let output = build_output(context.entry_timestamp, action, right, updated.expires);
+        if updated == record.standing {
             // No-op commands are never recorded, no matter how often they are repeated.
-            return without_trace(done);
+            return unrecorded(output);
         }
-        let more = fresh.as_ref().map_or(0, Record::footprint_bytes) + RIGHT_BYTES + ENTRY_BYTES;
-        let has_room = self.bytes_of(owner) + more <= BYTES_OF_AN_OWNER;
-        if !has_room && (fresh.is_some() || !action.only_takes_away()) {
-            return Err(RefusedWhy::OwnerIsFull);
+        let added_bytes = new_record.as_ref().map_or(0, ImageState::footprint_bytes) + RIGHT_BYTES + AUDIT_ENTRY_BYTES;
+        let is_within_quota = self.owner_bytes(owner) + added_bytes <= MAX_BYTES_PER_OWNER;
+        if !is_within_quota && (new_record.is_some() || !action.only_reduces_rights()) {
+            return Err(LedgerError::OwnerIsFull);
         }
-        self.change(image, owner, fresh, |record| {
-            record.standing = standing;
+        self.update(image, owner, new_record, |record| {
+            record.standing = updated;
             if let ImageAction::Return { lease, views } = *action {
-                let returned = record.returned.entry((asked.by, lease)).or_default();
+                let returned = record.returned.entry((context.caller, lease)).or_default();
                 (returned.views, returned.times) = (returned.views + views, returned.times + 1);
             }
-            record.append_to_audit(asked, right);
+            record.append_to_audit(context, right);
         });
-        Ok(Applied { commit: asked.commit, done, leaves_a_trace: true })
+        Ok(AppliedCommand { commit: context.commit, output, is_recorded: true })
     }
 
     /// Whether the command adds nothing to the ledger, because it is a duplicate or the owner's own view.
-    pub fn is_settled(&self, by: UserId, id: RequestId, command: &ImageCommand) -> bool {
-        let known = self.records.get(&command.image);
-        let is_repeated = known.is_some_and(|record| record.repeated(by, id, &command.action).is_some());
-        let terms = known.map(|record| &record.terms).or(command.terms.as_ref());
-        is_repeated || terms.is_some_and(|terms| is_owners_view(terms, by, &command.action))
+    pub fn is_no_op(&self, caller: UserId, id: RequestId, command: &ImageCommand) -> bool {
+        let existing = self.records.get(&command.image);
+        let is_repeated = existing.is_some_and(|record| record.find_duplicate(caller, id, &command.action).is_some());
+        let terms = existing.map(|record| &record.terms).or(command.terms.as_ref());
+        is_repeated || terms.is_some_and(|terms| is_owner_view(terms, caller, &command.action))
     }
 
     /// Returns when the user's request was applied, if it was.
-    pub fn done_at(&self, image: ImageId, by: UserId, id: RequestId) -> Option<Date> {
+    pub fn applied_at(&self, image: ImageId, caller: UserId, id: RequestId) -> Option<UnixMillis> {
         let record = self.records.get(&image)?;
-        let number = *record.done.get(&(by, id))?;
+        let number = *record.done.get(&(caller, id))?;
         record.audit.get(number as usize - 1).map(|entry| entry.at)
     }
 
     /// Approximate size of an owner's records, in bytes.
-    pub fn bytes_of(&self, owner: UserId) -> u64 {
+    pub fn owner_bytes(&self, owner: UserId) -> u64 {
         self.bytes.get(&owner).copied().unwrap_or_default()
     }
 
     /// Whether the image has a record.
-    pub fn has(&self, image: ImageId) -> bool {
+    pub fn contains(&self, image: ImageId) -> bool {
         self.records.contains_key(&image)
     }
 
-    /// Updates a record in place, first inserting `fresh` if the image has none. Replacing the record with a modified
+    /// Updates a record in place, first inserting `new_record` if the image has none. Replacing the record with a modified
     /// clone would copy the tail of its audit chain every time.
-    fn change(&mut self, image: ImageId, owner: UserId, fresh: Option<Record>, change: impl FnOnce(&mut Record)) {
+    fn update(
+        &mut self,
+        image: ImageId,
+        owner: UserId,
+        new_record: Option<ImageState>,
+        update: impl FnOnce(&mut ImageState),
+    ) {
         let bytes = self.bytes.entry(owner).or_default();
-        if let Some(fresh) = fresh {
+        if let Some(new_record) = new_record {
             self.owned.insert((owner, image));
-            self.records.insert(image, fresh);
+            self.records.insert(image, new_record);
         } else if let Some(record) = self.records.get(&image) {
             *bytes -= record.footprint_bytes();
             self.footprint_bytes -= record.footprint_bytes();
         }
         let Some(record) = self.records.get_mut(&image) else { return };
-        let before = record.removable_from();
-        change(record);
+        let before = record.removable_at();
+        update(record);
         *bytes += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
-        let after = record.removable_from();
+        let after = record.removable_at();
         if after != before
             && let Some(before) = before
         {
@@ -462,8 +484,8 @@ impl Images {
     }
 
     /// Removes expired records, up to a limit.
-    pub fn forget(&mut self, latest_date: Date) {
-        let due = self.due.iter().take_while(|(date, _)| *date <= latest_date).take(FORGOTTEN_AT_ONCE);
+    pub fn expire(&mut self, max_timestamp: UnixMillis) {
+        let due = self.due.iter().take_while(|(date, _)| *date <= max_timestamp).take(MAX_EXPIRIES_PER_ENTRY);
         for (date, image) in due.copied().collect::<Vec<_>>() {
             self.due.remove(&(date, image));
             if let Some(record) = self.records.remove(&image) {
@@ -480,7 +502,7 @@ impl Images {
         }
     }
 
-    pub fn is_due(&self, now: Date) -> bool {
+    pub fn has_expired_records(&self, now: UnixMillis) -> bool {
         self.due.get_min().is_some_and(|(date, _)| *date <= now)
     }
 
@@ -491,39 +513,39 @@ impl Images {
     }
 
     pub fn get(&self, image: ImageId) -> Option<ImageRecord> {
-        self.records.get(&image).map(Record::to_image_record)
+        self.records.get(&image).map(ImageState::to_image_record)
     }
 
     /// Returns an image's rights for a user who holds its wrap, from the record if there is one and otherwise from the
     /// wrap.
-    pub fn look(
+    pub fn effective_rights(
         &self,
         image: ImageId,
         terms: &WrapTerms,
-        by: UserId,
-        latest_date: Date,
-    ) -> Result<ImageRecord, RefusedWhy> {
+        caller: UserId,
+        max_timestamp: UnixMillis,
+    ) -> Result<ImageRecord, LedgerError> {
         let record = match self.records.get(&image) {
             Some(record) => record.to_image_record(),
-            None => Record::from_wrap(image, terms, by, latest_date)?.to_image_record(),
+            None => ImageState::from_wrap(image, terms, caller, max_timestamp)?.to_image_record(),
         };
-        let has_right = terms.owner == by || record.rights.contains_key(&by);
-        if has_right { Ok(record) } else { Err(RefusedWhy::NoRight) }
+        let has_right = terms.owner == caller || record.rights.contains_key(&caller);
+        if has_right { Ok(record) } else { Err(LedgerError::NoRight) }
     }
 
     /// Lists an owner's images in ID order, starting after `after`.
     pub fn owned_by(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRecord)> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
-        let from = after.map_or(Included((owner, ImageId([0; 32]))), |after| Excluded((owner, after)));
-        let mine = self.owned.range((from, Unbounded)).take_while(|(user, _)| *user == owner).take(limit);
-        mine.filter_map(|(_, image)| Some((*image, self.get(*image)?))).collect()
+        let start = after.map_or(Included((owner, ImageId([0; 32]))), |after| Excluded((owner, after)));
+        let owned_images = self.owned.range((start, Unbounded)).take_while(|(user, _)| *user == owner).take(limit);
+        owned_images.filter_map(|(_, image)| Some((*image, self.get(*image)?))).collect()
     }
 
     /// Lists an image's audit entries, starting after entry number `after`.
     pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<AuditEntry> {
         let entries = self.records.get(&image).map(|record| &record.audit);
         let Some(entries) = entries else { return Vec::new() };
-        (after as usize..entries.len()).take(limit).filter_map(|place| entries.get(place).cloned()).collect()
+        (after as usize..entries.len()).take(limit).filter_map(|index| entries.get(index).cloned()).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -537,20 +559,29 @@ impl Images {
 }
 
 /// A command's output and the log index at which it was applied.
-pub(super) struct Applied {
+pub(super) struct AppliedCommand {
     pub commit: u64,
-    pub done: ImageDone,
+    pub output: ImageOutcome,
     /// Whether the command, including its request ID, is stored in the image's record.
-    pub leaves_a_trace: bool,
+    pub is_recorded: bool,
 }
 
-/// Builds the output of an action applied at `at`.
-fn done(at: Date, action: &ImageAction, right: Option<Right>, expires: Option<Date>) -> ImageDone {
-    let until = if let ImageAction::Lease { for_ms, .. } = action { Some(until(at, *for_ms, expires)) } else { None };
-    ImageDone { right, until }
+/// Builds the output of an action applied at `applied_at`.
+fn build_output(
+    applied_at: UnixMillis,
+    action: &ImageAction,
+    right: Option<Right>,
+    expires: Option<UnixMillis>,
+) -> ImageOutcome {
+    let until = if let ImageAction::Lease { for_ms: duration_ms, .. } = action {
+        Some(lease_end(applied_at, *duration_ms, expires))
+    } else {
+        None
+    };
+    ImageOutcome { right, until }
 }
 
 /// Whether the owner is viewing their own image, which is not counted.
-fn is_owners_view(terms: &WrapTerms, by: UserId, action: &ImageAction) -> bool {
-    terms.owner == by && *action == ImageAction::View
+fn is_owner_view(terms: &WrapTerms, caller: UserId, action: &ImageAction) -> bool {
+    terms.owner == caller && *action == ImageAction::View
 }

@@ -9,37 +9,37 @@
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::inbox::{
-    KEPT_MS, LetterAction, LetterCommand, LetterDone, LetterState, Matter, NewLetter, OPEN_OFFERS, OPEN_REQUESTS,
-    PRESENT_MS, Presence,
+    INBOX_ITEM_TTL_MS, InboxAction, InboxCommand, InboxItemKind, InboxItemState, InboxOutcome, MAX_OPEN_OFFERS,
+    MAX_OPEN_REQUESTS, NewInboxItem, PRESENCE_TTL_MS, Presence,
 };
-use image_cloud_base::protocol::ledger::RefusedWhy;
+use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{ImageAction, ImageCommand};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::blobs::Kept;
-use super::images::{Asked, BYTES_OF_AN_OWNER, Images};
+use super::blobs::OfferBlobs;
+use super::images::{ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
 use super::snapshot_serde;
 
 /// Approximate size of an inbox item, excluding the image name and the rights in its terms.
-const LETTER_BYTES: u64 = 640;
+const ITEM_BYTES: u64 = 640;
 /// Approximate size of one right in an item's terms.
 const TERM_BYTES: u64 = 48;
 /// Approximate size of a user's presence record.
 const PRESENCE_BYTES: u64 = 512;
 /// Maximum number of items, and separately of presence records, removed per log entry, to bound apply latency. Later
 /// entries remove the rest.
-const FORGOTTEN_AT_ONCE: usize = 1_000;
+const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 
 /// Inbox items and presence records. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredLetters")]
-pub struct Letters {
+pub struct InboxTable {
     /// The last assigned item number.
     last: u64,
-    letters: OrdMap<u64, WrittenLetter>,
-    present: OrdMap<UserId, Present>,
+    letters: OrdMap<u64, InboxRecord>,
+    present: OrdMap<UserId, PresenceRecord>,
     /// Index of each user's sent and received items.
     #[serde(skip_serializing)]
     of: OrdSet<(UserId, u64)>,
@@ -56,10 +56,10 @@ pub struct Letters {
     footprint_bytes: u64,
     /// Expiry index for presence records.
     #[serde(skip_serializing)]
-    leaving: OrdSet<(Date, UserId)>,
+    leaving: OrdSet<(UnixMillis, UserId)>,
     /// The offers' blobs. Serialized separately at the end of a snapshot, if the cluster version supports them.
     #[serde(skip_serializing)]
-    kept: Kept,
+    kept: OfferBlobs,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
@@ -67,288 +67,303 @@ pub struct Letters {
 struct StoredLetters {
     last: u64,
     #[serde(deserialize_with = "snapshot_serde::map::<u64, _, _, _>")]
-    letters: OrdMap<u64, WrittenLetter>,
+    letters: OrdMap<u64, InboxRecord>,
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
-    present: OrdMap<UserId, Present>,
+    present: OrdMap<UserId, PresenceRecord>,
 }
 
-impl From<StoredLetters> for Letters {
-    fn from(StoredLetters { last, letters, present }: StoredLetters) -> Letters {
-        let leaving = present.iter().map(|(user, present)| (present.until, *user)).collect();
-        let mut table = Letters { last, present, leaving, ..Letters::default() };
-        letters.into_iter().for_each(|(number, letter)| table.insert(number, letter));
+impl From<StoredLetters> for InboxTable {
+    fn from(StoredLetters { last, letters, present }: StoredLetters) -> InboxTable {
+        let leaving = present.iter().map(|(user, record)| (record.until, *user)).collect();
+        let mut table = InboxTable { last, present, leaving, ..InboxTable::default() };
+        letters.into_iter().for_each(|(number, record)| table.insert(number, record));
         table
     }
 }
 
 /// An inbox item and its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WrittenLetter {
+#[serde(rename = "WrittenLetter")]
+pub struct InboxRecord {
     /// The sender.
     pub from: UserId,
     /// The item's contents.
-    pub letter: NewLetter,
+    pub letter: NewInboxItem,
     /// When the item was created.
-    pub at: Date,
-    pub state: LetterState,
+    pub at: UnixMillis,
+    pub state: InboxItemState,
     /// The request that created the item.
     id: RequestId,
     /// The request that last changed the item's state.
     answered_by: Option<RequestId>,
 }
 
-impl WrittenLetter {
+impl InboxRecord {
     /// When the item expires.
-    pub fn until(&self) -> Date {
-        Date(self.at.0.saturating_add(KEPT_MS))
+    pub fn expires_at(&self) -> UnixMillis {
+        UnixMillis(self.at.0.saturating_add(INBOX_ITEM_TTL_MS))
     }
 
     fn footprint_bytes(&self) -> u64 {
-        let NewLetter { name, terms, .. } = &self.letter;
-        LETTER_BYTES + name.len() as u64 + TERM_BYTES * terms.rights.len() as u64
+        let NewInboxItem { name, terms, .. } = &self.letter;
+        ITEM_BYTES + name.len() as u64 + TERM_BYTES * terms.rights.len() as u64
     }
 
     fn is_request(&self) -> bool {
-        matches!(self.letter.matter, Matter::Request { .. })
+        matches!(self.letter.matter, InboxItemKind::Request { .. })
     }
 }
 
 /// A user's presence and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Present {
-    until: Date,
+#[serde(rename = "Present")]
+struct PresenceRecord {
+    until: UnixMillis,
     presence: Presence,
 }
 
 /// An inbox command and all inputs, other than the tables, that determine its result.
-pub(super) struct Commanded<'a> {
+pub(super) struct InboxCommandContext<'a> {
     pub commit: u64,
-    pub by: UserId,
+    pub caller: UserId,
     pub id: RequestId,
-    pub command: &'a LetterCommand,
+    pub command: &'a InboxCommand,
     /// The highest timestamp of any entry so far. Never decreases.
-    pub latest_date: Date,
-    pub entry_date: Date,
+    pub max_timestamp: UnixMillis,
+    pub entry_timestamp: UnixMillis,
     /// Total size of the blobs referenced by the user's share links, in bytes.
-    pub kept_for_links: u64,
+    pub link_blob_bytes: u64,
 }
 
-impl Letters {
+impl InboxTable {
     /// Applies a command. Idempotent.
     pub(super) fn apply(
         &mut self,
-        commanded: &Commanded<'_>,
-        images: &mut Images,
-        may_have_rights: impl Fn(UserId) -> bool,
-    ) -> Result<LetterDone, RefusedWhy> {
-        let by = commanded.by;
-        let number = match &commanded.command.action {
-            LetterAction::Write(letter) => self.write(commanded, letter, images, may_have_rights)?,
-            LetterAction::OfferKept { letter, kept, most_bytes } => {
-                let is_repeated = self.ids.contains_key(&(by, commanded.id));
-                let bytes = commanded.kept_for_links.saturating_add(self.kept.files().bytes_with(by, kept.file));
-                if !is_repeated && bytes > *most_bytes {
-                    return Err(RefusedWhy::TooMuchKept { most_bytes: *most_bytes });
+        context: &InboxCommandContext<'_>,
+        images: &mut ImageTable,
+        can_hold_rights: impl Fn(UserId) -> bool,
+    ) -> Result<InboxOutcome, LedgerError> {
+        let caller = context.caller;
+        let number = match &context.command.action {
+            InboxAction::Write(item) => self.create_item(context, item, images, can_hold_rights)?,
+            InboxAction::OfferKept { letter: item, kept: blob, most_bytes: max_bytes } => {
+                let is_duplicate = self.ids.contains_key(&(caller, context.id));
+                let bytes =
+                    context.link_blob_bytes.saturating_add(self.kept.blobs().owner_bytes_with(caller, blob.file));
+                if !is_duplicate && bytes > *max_bytes {
+                    return Err(LedgerError::TooMuchKept { most_bytes: *max_bytes });
                 }
-                let number = self.write(commanded, letter, images, may_have_rights)?;
-                if self.letters.get(&number).is_some_and(|written| is_offered(written.state)) {
-                    self.kept.insert(number, by, kept.clone());
+                let number = self.create_item(context, item, images, can_hold_rights)?;
+                if self.letters.get(&number).is_some_and(|record| is_fetchable(record.state)) {
+                    self.kept.insert(number, caller, blob.clone());
                 }
                 number
             }
-            LetterAction::Approve { number, views } => {
-                let written = self.of_user(by, *number).filter(|written| written.letter.to == by);
-                let WrittenLetter { from, letter, state, answered_by, .. } = written.ok_or(RefusedWhy::NoSuchLetter)?;
-                let Matter::Request { views: asked } = letter.matter else { return Err(RefusedWhy::NoSuchLetter) };
-                if *answered_by == Some(commanded.id) {
-                    return Ok(LetterDone { letter: Some((*number, *state)) });
+            InboxAction::Approve { number, views } => {
+                let record = self.get_for_user(caller, *number).filter(|record| record.letter.to == caller);
+                let InboxRecord { from, letter: item, state, answered_by, .. } =
+                    record.ok_or(LedgerError::NoSuchLetter)?;
+                let InboxItemKind::Request { views: requested } = item.matter else {
+                    return Err(LedgerError::NoSuchLetter);
+                };
+                if *answered_by == Some(context.id) {
+                    return Ok(InboxOutcome { letter: Some((*number, *state)) });
                 }
-                if *state != LetterState::Open {
-                    return Err(RefusedWhy::LetterAnswered { state: *state });
+                if *state != InboxItemState::Open {
+                    return Err(LedgerError::LetterAnswered { state: *state });
                 }
-                let views = views.unwrap_or(asked);
-                let Commanded { commit, id, command, latest_date, entry_date, .. } = *commanded;
+                let views = views.unwrap_or(requested);
+                let InboxCommandContext { commit, id, command, max_timestamp, entry_timestamp, .. } = *context;
                 let command = ImageCommand {
-                    image: letter.image,
-                    terms: Some(letter.terms.clone()),
+                    image: item.image,
+                    terms: Some(item.terms.clone()),
                     node: command.node,
                     signed: command.signed,
                     action: ImageAction::Grant { user: *from, views },
                 };
-                images.apply(&Asked { commit, by, id, command: &command, latest_date, entry_date }, may_have_rights)?;
-                self.answer(*number, LetterState::Approved { views }, id);
+                images.apply(
+                    &ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp },
+                    can_hold_rights,
+                )?;
+                self.set_state(*number, InboxItemState::Approved { views }, id);
                 *number
             }
-            LetterAction::Close { number } => {
-                let WrittenLetter { from, state, .. } = self.of_user(by, *number).ok_or(RefusedWhy::NoSuchLetter)?;
-                let closed = if *from == by { LetterState::Withdrawn } else { LetterState::Refused };
+            InboxAction::Close { number } => {
+                let InboxRecord { from, state, .. } =
+                    self.get_for_user(caller, *number).ok_or(LedgerError::NoSuchLetter)?;
+                let closed_state = if *from == caller { InboxItemState::Withdrawn } else { InboxItemState::Refused };
                 match *state {
-                    LetterState::Open | LetterState::Fetched => self.answer(*number, closed, commanded.id),
-                    state if state == closed => {}
-                    state => return Err(RefusedWhy::LetterAnswered { state }),
+                    InboxItemState::Open | InboxItemState::Fetched => self.set_state(*number, closed_state, context.id),
+                    state if state == closed_state => {}
+                    state => return Err(LedgerError::LetterAnswered { state }),
                 }
                 *number
             }
-            LetterAction::Fetched { number } => {
-                let written =
-                    self.of_user(by, *number).filter(|written| written.letter.to == by && !written.is_request());
-                match written.ok_or(RefusedWhy::NoSuchLetter)?.state {
-                    LetterState::Open => self.answer(*number, LetterState::Fetched, commanded.id),
-                    LetterState::Fetched => {}
-                    state => return Err(RefusedWhy::LetterAnswered { state }),
+            InboxAction::Fetched { number } => {
+                let record = self
+                    .get_for_user(caller, *number)
+                    .filter(|record| record.letter.to == caller && !record.is_request());
+                match record.ok_or(LedgerError::NoSuchLetter)?.state {
+                    InboxItemState::Open => self.set_state(*number, InboxItemState::Fetched, context.id),
+                    InboxItemState::Fetched => {}
+                    state => return Err(LedgerError::LetterAnswered { state }),
                 }
                 *number
             }
-            LetterAction::Appear(presence) => {
-                if let Some(before) = self.present.remove(&by) {
-                    self.leaving.remove(&(before.until, by));
+            InboxAction::Appear(presence) => {
+                if let Some(previous) = self.present.remove(&caller) {
+                    self.leaving.remove(&(previous.until, caller));
                 }
-                if !presence.is_nowhere() {
-                    let until = Date(commanded.entry_date.0.saturating_add(PRESENT_MS));
-                    self.present.insert(by, Present { until, presence: presence.clone() });
-                    self.leaving.insert((until, by));
+                if !presence.is_offline() {
+                    let until = UnixMillis(context.entry_timestamp.0.saturating_add(PRESENCE_TTL_MS));
+                    self.present.insert(caller, PresenceRecord { until, presence: presence.clone() });
+                    self.leaving.insert((until, caller));
                 }
-                return Ok(LetterDone { letter: None });
+                return Ok(InboxOutcome { letter: None });
             }
         };
-        let state = self.letters.get(&number).map(|written| (number, written.state));
-        Ok(LetterDone { letter: state })
+        let state = self.letters.get(&number).map(|record| (number, record.state));
+        Ok(InboxOutcome { letter: state })
     }
 
-    fn write(
+    fn create_item(
         &mut self,
-        Commanded { by, id, latest_date, .. }: &Commanded<'_>,
-        letter: &NewLetter,
-        images: &Images,
-        may_have_rights: impl Fn(UserId) -> bool,
-    ) -> Result<u64, RefusedWhy> {
-        if let Some(number) = self.ids.get(&(*by, *id)) {
+        InboxCommandContext { caller, id, max_timestamp, .. }: &InboxCommandContext<'_>,
+        item: &NewInboxItem,
+        images: &ImageTable,
+        can_hold_rights: impl Fn(UserId) -> bool,
+    ) -> Result<u64, LedgerError> {
+        if let Some(number) = self.ids.get(&(*caller, *id)) {
             return Ok(*number);
         }
-        let to = letter.to;
-        let new = WrittenLetter {
-            from: *by,
-            letter: letter.clone(),
-            at: *latest_date,
-            state: LetterState::Open,
+        let to = item.to;
+        let new_record = InboxRecord {
+            from: *caller,
+            letter: item.clone(),
+            at: *max_timestamp,
+            state: InboxItemState::Open,
             id: *id,
             answered_by: None,
         };
-        if to == *by {
-            return Err(RefusedWhy::ToOneself);
+        if to == *caller {
+            return Err(LedgerError::ToOneself);
         }
         // A view request must not reveal whether the owner was expelled.
-        if !new.is_request() && !may_have_rights(to) {
-            return Err(RefusedWhy::NoSuchUser);
+        if !new_record.is_request() && !can_hold_rights(to) {
+            return Err(LedgerError::NoSuchUser);
         }
-        let open: Vec<(u64, ImageId)> = self.open_between(*by, to, new.is_request()).collect();
-        let known = open.iter().find(|(_, image)| *image == letter.image).map(|(number, _)| *number);
-        if let Some(number) = known
-            && self.letters.get(&number).is_some_and(|written| written.letter.matter == letter.matter)
+        let open_items: Vec<(u64, ImageId)> = self.open_between(*caller, to, new_record.is_request()).collect();
+        let existing = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
+        if let Some(number) = existing
+            && self.letters.get(&number).is_some_and(|record| record.letter.matter == item.matter)
         {
             // Store the new request's ID. If the response is lost, the client retries, possibly after the item was
             // closed, and must still get this item.
-            if let Some(written) = self.remove(number) {
-                self.insert(number, WrittenLetter { id: *id, ..written });
+            if let Some(record) = self.remove(number) {
+                self.insert(number, InboxRecord { id: *id, ..record });
             }
             return Ok(number);
         }
-        if known.is_none() && open.len() >= if new.is_request() { OPEN_REQUESTS } else { OPEN_OFFERS } {
-            return Err(RefusedWhy::TooManyLetters);
+        if existing.is_none()
+            && open_items.len() >= if new_record.is_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS }
+        {
+            return Err(LedgerError::TooManyLetters);
         }
-        let taken = self.bytes.get(by).copied().unwrap_or_default() + images.bytes_of(*by);
-        if taken + new.footprint_bytes() > BYTES_OF_AN_OWNER {
-            return Err(RefusedWhy::OwnerIsFull);
+        let used_bytes = self.bytes.get(caller).copied().unwrap_or_default() + images.owner_bytes(*caller);
+        if used_bytes + new_record.footprint_bytes() > MAX_BYTES_PER_OWNER {
+            return Err(LedgerError::OwnerIsFull);
         }
-        if let Some(number) = known {
+        if let Some(number) = existing {
             // Assign a new number. Otherwise the recipient, having seen only the old item, could approve more views
             // than intended.
-            self.answer(number, LetterState::Withdrawn, *id);
+            self.set_state(number, InboxItemState::Withdrawn, *id);
         }
         self.last += 1;
-        self.insert(self.last, new);
+        self.insert(self.last, new_record);
         Ok(self.last)
     }
 
-    /// Returns the open items from one user to another, with their images: view requests if `requests` is `true`,
+    /// Returns the open items from one user to another, with their images: view requests if `want_requests` is `true`,
     /// otherwise offers.
-    fn open_between(&self, from: UserId, to: UserId, requests: bool) -> impl Iterator<Item = (u64, ImageId)> {
+    fn open_between(&self, from: UserId, to: UserId, want_requests: bool) -> impl Iterator<Item = (u64, ImageId)> {
         let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
-        let known = numbers.filter_map(|number| Some((number, self.letters.get(&number)?)));
-        known
-            .filter(move |(_, written)| written.is_request() == requests)
-            .map(|(number, known)| (number, known.letter.image))
+        let records = numbers.filter_map(|number| Some((number, self.letters.get(&number)?)));
+        records
+            .filter(move |(_, record)| record.is_request() == want_requests)
+            .map(|(number, record)| (number, record.letter.image))
     }
 
     /// Sets an item's state and records the request that changed it.
-    fn answer(&mut self, number: u64, state: LetterState, id: RequestId) {
-        if let Some(written) = self.remove(number) {
-            self.insert(number, WrittenLetter { state, answered_by: Some(id), ..written });
+    fn set_state(&mut self, number: u64, state: InboxItemState, id: RequestId) {
+        if let Some(record) = self.remove(number) {
+            self.insert(number, InboxRecord { state, answered_by: Some(id), ..record });
         }
-        if !is_offered(state) {
+        if !is_fetchable(state) {
             self.kept.remove(number);
         }
     }
 
-    fn insert(&mut self, number: u64, written: WrittenLetter) {
-        let (from, to) = (written.from, written.letter.to);
+    fn insert(&mut self, number: u64, record: InboxRecord) {
+        let (from, to) = (record.from, record.letter.to);
         self.of.insert((from, number));
         self.of.insert((to, number));
-        if written.state == LetterState::Open {
+        if record.state == InboxItemState::Open {
             self.open.insert((from, to, number));
         }
-        self.ids.insert((from, written.id), number);
-        *self.bytes.entry(from).or_default() += written.footprint_bytes();
-        self.footprint_bytes += written.footprint_bytes();
-        self.letters.insert(number, written);
+        self.ids.insert((from, record.id), number);
+        *self.bytes.entry(from).or_default() += record.footprint_bytes();
+        self.footprint_bytes += record.footprint_bytes();
+        self.letters.insert(number, record);
     }
 
-    fn remove(&mut self, number: u64) -> Option<WrittenLetter> {
-        let written = self.letters.remove(&number)?;
-        let (from, to) = (written.from, written.letter.to);
+    fn remove(&mut self, number: u64) -> Option<InboxRecord> {
+        let record = self.letters.remove(&number)?;
+        let (from, to) = (record.from, record.letter.to);
         self.of.remove(&(from, number));
         self.of.remove(&(to, number));
         self.open.remove(&(from, to, number));
-        self.ids.remove(&(from, written.id));
-        self.footprint_bytes -= written.footprint_bytes();
-        let left = self.bytes.get(&from).copied().unwrap_or_default().saturating_sub(written.footprint_bytes());
-        if left == 0 {
+        self.ids.remove(&(from, record.id));
+        self.footprint_bytes -= record.footprint_bytes();
+        let remaining = self.bytes.get(&from).copied().unwrap_or_default().saturating_sub(record.footprint_bytes());
+        if remaining == 0 {
             self.bytes.remove(&from)
         } else {
-            self.bytes.insert(from, left)
+            self.bytes.insert(from, remaining)
         };
-        Some(written)
+        Some(record)
     }
 
     /// Removes expired items and presence records, up to a limit.
-    pub(super) fn forget(&mut self, latest_date: Date) {
-        for _ in 0..FORGOTTEN_AT_ONCE {
-            let first = self.letters.get_min().filter(|(_, written)| written.until() <= latest_date);
-            let Some(number) = first.map(|(number, _)| *number) else { break };
+    pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
+        for _ in 0..MAX_EXPIRIES_PER_ENTRY {
+            let oldest = self.letters.get_min().filter(|(_, record)| record.expires_at() <= max_timestamp);
+            let Some(number) = oldest.map(|(number, _)| *number) else { break };
             self.remove(number);
             self.kept.remove(number);
         }
-        for _ in 0..FORGOTTEN_AT_ONCE {
-            let Some(first) = self.leaving.get_min().copied().filter(|(until, _)| *until <= latest_date) else { break };
-            self.leaving.remove(&first);
-            self.present.remove(&first.1);
+        for _ in 0..MAX_EXPIRIES_PER_ENTRY {
+            let Some(oldest) = self.leaving.get_min().copied().filter(|(until, _)| *until <= max_timestamp) else {
+                break;
+            };
+            self.leaving.remove(&oldest);
+            self.present.remove(&oldest.1);
         }
     }
 
     /// Returns an item if the user is its sender or recipient.
-    pub fn of_user(&self, user: UserId, number: u64) -> Option<&WrittenLetter> {
-        self.letters.get(&number).filter(|written| written.from == user || written.letter.to == user)
+    pub fn get_for_user(&self, user: UserId, number: u64) -> Option<&InboxRecord> {
+        self.letters.get(&number).filter(|record| record.from == user || record.letter.to == user)
     }
 
     /// Lists the user's sent and received items, starting after number `after`.
-    pub fn behind(&self, user: UserId, after: u64) -> impl Iterator<Item = (u64, &WrittenLetter)> {
+    pub fn list_after(&self, user: UserId, after: u64) -> impl Iterator<Item = (u64, &InboxRecord)> {
         let numbers = self.of.range((user, after.saturating_add(1))..=(user, u64::MAX)).map(|(_, number)| *number);
         numbers.filter_map(|number| Some((number, self.letters.get(&number)?)))
     }
 
-    /// Returns the user's presence, unless it has expired by `at`.
-    pub fn presence(&self, user: UserId, at: Date) -> Option<&Presence> {
-        self.present.get(&user).filter(|present| present.until > at).map(|present| &present.presence)
+    /// Returns the user's presence, unless it has expired by `now`.
+    pub fn presence(&self, user: UserId, now: UnixMillis) -> Option<&Presence> {
+        self.present.get(&user).filter(|record| record.until > now).map(|record| &record.presence)
     }
 
     /// The next number to assign. Inbox items and share links use the same sequence.
@@ -357,18 +372,18 @@ impl Letters {
     }
 
     /// Marks `number` as assigned.
-    pub(super) fn take_number(&mut self, number: u64) {
+    pub(super) fn reserve_number(&mut self, number: u64) {
         self.last = number;
     }
 
     /// The blobs referenced by open offers.
-    pub fn kept(&self) -> &Kept {
+    pub fn offer_blobs(&self) -> &OfferBlobs {
         &self.kept
     }
 
     /// Attaches the offer blobs, which a snapshot stores separately.
-    pub fn with_kept(self, kept: Kept) -> Letters {
-        Letters { kept, ..self }
+    pub fn with_offer_blobs(self, kept: OfferBlobs) -> InboxTable {
+        InboxTable { kept, ..self }
     }
 
     /// Approximate size of the table, in bytes.
@@ -378,6 +393,6 @@ impl Letters {
 }
 
 /// Whether the image of an offer in this state can be fetched.
-fn is_offered(state: LetterState) -> bool {
-    matches!(state, LetterState::Open | LetterState::Fetched)
+fn is_fetchable(state: InboxItemState) -> bool {
+    matches!(state, InboxItemState::Open | InboxItemState::Fetched)
 }

@@ -19,96 +19,106 @@ use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::WrongClock;
-use image_cloud_base::protocol::user::{Date, SIGNED_WITHIN_MS};
-use image_cloud_base::time::Moment;
+use image_cloud_base::protocol::status::ClockSkew;
+use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
+use image_cloud_base::time::MonotonicTime;
 
 /// Offset from cluster time beyond which a clock is considered skewed, in milliseconds. It is half the offset at which
 /// signatures are rejected, so operators are warned first. Healthy clocks differ by less than a second, including
 /// heartbeat delays.
-const FAR_OFF_MS: u64 = SIGNED_WITHIN_MS / 2;
+const MAX_SKEW_MS: u64 = MAX_SIGNATURE_SKEW_MS / 2;
 
 /// How long a clock reading stays valid after the last heartbeat. An unreachable node is down or partitioned, and its
 /// clock may differ when it returns.
-const HEARD_WITHIN: Duration = Duration::from_secs(10);
+const READING_TTL: Duration = Duration::from_secs(10);
 
 /// How long a clock must be skewed before it is reported. A single delayed heartbeat makes a clock appear to be behind.
-const WRONG_FOR: Duration = Duration::from_secs(1);
+const SKEW_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// One node's view of the members' wall clocks.
 #[derive(Clone, Debug, Default)]
 pub struct MajorityClock {
-    heard: BTreeMap<MemberId, Reading>,
+    readings: BTreeMap<MemberId, Reading>,
     /// The last cluster time computed from a majority of readings.
-    agreed: Option<Reading>,
+    last_quorum_reading: Option<Reading>,
     /// The last cluster time returned.
-    last: Date,
+    last_returned: UnixMillis,
     /// Members with skewed clocks, and when the skew was first observed.
-    wrong: BTreeMap<MemberId, Moment>,
+    skewed_since: BTreeMap<MemberId, MonotonicTime>,
 }
 
 /// A wall-clock reading and the local monotonic time at which it was received.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    shown: Date,
-    at: Moment,
+    wall_time: UnixMillis,
+    received_at: MonotonicTime,
 }
 
 impl Reading {
     /// Extrapolates the reading to `now`, assuming that the clock has not been adjusted.
-    fn at(self, now: Moment) -> Date {
-        Date(self.shown.0.saturating_add(now.since(self.at).as_millis() as u64))
+    fn extrapolate(self, now: MonotonicTime) -> UnixMillis {
+        UnixMillis(self.wall_time.0.saturating_add(now.since(self.received_at).as_millis() as u64))
     }
 }
 
 impl MajorityClock {
     /// Records a member's wall-clock reading. The local clock is recorded the same way.
-    pub fn hear(&mut self, member: MemberId, shown: Date, at: Moment) {
-        self.heard.insert(member, Reading { shown, at });
+    pub fn observe(&mut self, member: MemberId, wall_time: UnixMillis, received_at: MonotonicTime) {
+        self.readings.insert(member, Reading { wall_time, received_at });
     }
 
     /// Returns the current cluster time, or `None` if there have not yet been readings from a majority since startup.
-    /// If the majority is lost later, the time advances with the local monotonic clock. `ledger` is the timestamp of
+    /// If the majority is lost later, the time advances with the local monotonic clock. `last_applied` is the timestamp of
     /// the last applied entry.
-    pub fn date(&mut self, now: Moment, voters: &BTreeSet<MemberId>, ledger: Date) -> Option<Date> {
-        self.heard.retain(|_, reading| now.since(reading.at) < HEARD_WITHIN);
-        let last = self.last.max(ledger);
-        let expected = self.agreed.map_or(last, |agreed| agreed.at(now).max(last));
-        let mut clocks: Vec<Date> = voters.iter().filter_map(|voter| Some(self.heard.get(voter)?.at(now))).collect();
-        clocks.sort_unstable_by(|one, other| other.cmp(one));
-        let majority = majority(voters.len());
-        if clocks.len() < majority {
-            self.agreed?;
-            self.last = expected;
+    pub fn cluster_time(
+        &mut self,
+        now: MonotonicTime,
+        voters: &BTreeSet<MemberId>,
+        last_applied: UnixMillis,
+    ) -> Option<UnixMillis> {
+        self.readings.retain(|_, reading| now.since(reading.received_at) < READING_TTL);
+        let floor = self.last_returned.max(last_applied);
+        let expected = self
+            .last_quorum_reading
+            .map_or(floor, |last_quorum_reading| last_quorum_reading.extrapolate(now).max(floor));
+        let mut clocks: Vec<UnixMillis> =
+            voters.iter().filter_map(|voter| Some(self.readings.get(voter)?.extrapolate(now))).collect();
+        clocks.sort_unstable_by(|a, b| b.cmp(a));
+        let quorum = majority(voters.len());
+        if clocks.len() < quorum {
+            self.last_quorum_reading?;
+            self.last_returned = expected;
             return Some(expected);
         }
-        let behind = clocks.iter().filter(|shown| is_far_behind(**shown, expected)).count();
-        if behind < majority {
-            clocks.truncate(clocks.len() - behind);
+        let lagging = clocks.iter().filter(|wall_time| is_far_behind(**wall_time, expected)).count();
+        if lagging < quorum {
+            clocks.truncate(clocks.len() - lagging);
         }
-        let reached = clocks[majority.min(clocks.len()) - 1];
-        let date = if is_far_behind(reached, last) { reached } else { reached.max(last) };
-        (self.agreed, self.last) = (Some(Reading { shown: date, at: now }), date);
-        Some(date)
+        let quorum_time = clocks[quorum.min(clocks.len()) - 1];
+        let time = if is_far_behind(quorum_time, floor) { quorum_time } else { quorum_time.max(floor) };
+        (self.last_quorum_reading, self.last_returned) = (Some(Reading { wall_time: time, received_at: now }), time);
+        Some(time)
     }
 
-    /// Returns the members whose clocks have been skewed relative to `date` for a second. Must be called regularly. For
+    /// Returns the members whose clocks have been skewed relative to `time` for a second. Must be called regularly. For
     /// hysteresis, a skewed clock clears only at half the threshold, so that a borderline clock is not reported
     /// repeatedly.
-    pub fn wrong(&mut self, now: Moment, date: Date) -> Vec<WrongClock> {
-        let ahead_ms = |reading: &Reading| reading.at(now).0.checked_signed_diff(date.0).unwrap_or(i64::MAX);
-        let bound = |member: &MemberId| if self.wrong.contains_key(member) { FAR_OFF_MS / 2 } else { FAR_OFF_MS };
-        let all = self.heard.iter().map(|(member, reading)| (*member, ahead_ms(reading)));
-        let far: Vec<_> = all.filter(|(member, ahead_ms)| ahead_ms.unsigned_abs() > bound(member)).collect();
-        let since = |member| self.wrong.get(&member).copied().unwrap_or(now);
-        self.wrong = far.iter().map(|(member, _)| (*member, since(*member))).collect();
-        let reported = far.into_iter().filter(|(member, _)| now.since(self.wrong[member]) >= WRONG_FOR);
-        reported.map(|(member, ahead_ms)| WrongClock { node: member.node, ahead_ms }).collect()
+    pub fn skewed_clocks(&mut self, now: MonotonicTime, time: UnixMillis) -> Vec<ClockSkew> {
+        let ahead_ms = |reading: &Reading| reading.extrapolate(now).0.checked_signed_diff(time.0).unwrap_or(i64::MAX);
+        let threshold =
+            |member: &MemberId| if self.skewed_since.contains_key(member) { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
+        let offsets = self.readings.iter().map(|(member, reading)| (*member, ahead_ms(reading)));
+        let skewed: Vec<_> = offsets.filter(|(member, ahead_ms)| ahead_ms.unsigned_abs() > threshold(member)).collect();
+        let since = |member| self.skewed_since.get(&member).copied().unwrap_or(now);
+        self.skewed_since = skewed.iter().map(|(member, _)| (*member, since(*member))).collect();
+        let reported =
+            skewed.into_iter().filter(|(member, _)| now.since(self.skewed_since[member]) >= SKEW_REPORT_DELAY);
+        reported.map(|(member, ahead_ms)| ClockSkew { node: member.node, ahead_ms }).collect()
     }
 }
 
-fn is_far_behind(clock: Date, date: Date) -> bool {
-    clock.0.saturating_add(FAR_OFF_MS) < date.0
+fn is_far_behind(clock: UnixMillis, time: UnixMillis) -> bool {
+    clock.0.saturating_add(MAX_SKEW_MS) < time.0
 }
 
 #[cfg(test)]

@@ -30,70 +30,71 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::blobs::Kept;
-pub use self::clock::{IDLE_MS, LeaderClock};
-pub use self::dedup::ANSWERS_KEPT_MS;
-pub use self::inbox::{Letters, WrittenLetter};
-pub use self::kv::{PAGE_LIMIT, Page};
+pub use self::blobs::OfferBlobs;
+pub use self::clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
+pub use self::dedup::DEDUP_TTL_MS;
+pub use self::inbox::{InboxRecord, InboxTable};
+pub use self::kv::{KvPage, MAX_PAGE_BYTES};
 pub use self::majority_clock::MajorityClock;
-pub use self::share_links::{Links, OpenLink};
+pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
 pub use self::withdrawals::Withdrawals;
 
-use self::dedup::{Answers, Known, WITHOUT_TRACE_KEPT_MS};
-use self::images::{Applied, Asked, BYTES_OF_AN_OWNER, Images};
-use self::inbox::Commanded;
-use self::kv::Table;
-pub use self::users::Resets;
+use self::dedup::{DedupLookup, DedupTable, UNRECORDED_DEDUP_TTL_MS};
+use self::images::{AppliedCommand, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
+use self::inbox::InboxCommandContext;
+use self::kv::KvTable;
+pub use self::users::KeyResets;
 use image_cloud_base::id::{ImageId, UserId, UserKeyId};
-use image_cloud_base::protocol::backup::Amount;
-use image_cloud_base::protocol::blobs::KeptFile;
-use image_cloud_base::protocol::inbox::{LetterAction, LetterCommand, LetterDone, LetterState};
+use image_cloud_base::protocol::backup::RecordCounts;
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::inbox::{InboxAction, InboxCommand, InboxItemState, InboxOutcome};
 use image_cloud_base::protocol::ledger::{
-    Answer, Caller, Change, Done, KeyValue, KvOperation, Refused, RefusedWhy, Request, Stamp, Write,
+    Caller, CommandOutput, CommandRejection, CommandResult, KeyValue, KvChange, KvOperation, LedgerError,
+    LedgerRequest, LedgerTime, WriteCommand,
 };
 use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, ImageCommand, ImageRecord, WrapTerms};
 use image_cloud_base::protocol::share_links::{
-    LONGEST_MS, LinkAction, LinkCommand, MOST_PICTURES, OPEN_LINKS, VIEW_MS,
+    MAX_IMAGES_PER_LINK, MAX_LINK_TTL_MS, MAX_OPEN_LINKS, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS,
 };
-use image_cloud_base::protocol::user::{Date, InvitationId, Signed, User};
+use image_cloud_base::protocol::user::{InvitationId, SignatureInfo, UnixMillis, User};
 
-use self::users::Users;
+use self::users::UserTable;
 
 /// Approximate per-key overhead in bytes: the revisions and the map nodes.
-const BESIDE_A_KEY: u64 = 128;
+const KEY_OVERHEAD_BYTES: u64 = 128;
 
 /// Number of revisions that [`Ledger::skip_lost_revisions`] skips if the clock is wrong. Exceeds what the fastest
 /// cluster produces in a year.
-const SKIPPED_REVISIONS: u64 = 1 << 40;
+const FALLBACK_REVISION_SKIP: u64 = 1 << 40;
 
 /// Upper bound on the revisions that a cluster produces per millisecond. Unix time in milliseconds multiplied by this
 /// value stays exactly representable in JSON for another two centuries.
-const REVISIONS_PER_MS: u64 = 1000;
+const MAX_REVISIONS_PER_MS: u64 = 1000;
 
 /// The replicated state. Clones are cheap, so a snapshot can be written while commands continue to be applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     revision: u64,
-    stamp: Stamp,
+    stamp: LedgerTime,
     /// The highest wall-clock timestamp of any entry. Image and inbox expiry is checked against it. It never decreases,
     /// so an expired image stays expired across leader changes.
-    latest_date: Date,
+    latest_date: UnixMillis,
     /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than `latest_date`
     /// only if a majority of clocks was once ahead.
-    entry_date: Date,
-    table: Table,
-    answers: Answers,
+    entry_date: UnixMillis,
+    table: KvTable,
+    answers: DedupTable,
     /// Cached results of image commands that were not added to the image's record, because they were rejected or were
     /// no-ops. Views are excluded, because a rejected view is reevaluated on retry.
-    without_trace: Answers,
-    users: Users,
-    images: Images,
+    without_trace: DedupTable,
+    users: UserTable,
+    images: ImageTable,
     /// The inbox table. Serialized separately at the end of a snapshot; snapshots that predate the inbox omit it.
     #[serde(skip)]
-    letters: Letters,
+    letters: InboxTable,
     /// The share link table. Also serialized separately.
     #[serde(skip)]
-    links: Links,
+    links: ShareLinkTable,
     /// Serialized separately, from cluster version 9.
     #[serde(skip)]
     withdrawals: Withdrawals,
@@ -102,258 +103,288 @@ pub struct Ledger {
 impl Ledger {
     /// Advances time to that of the next entry, before its writes are applied, and removes expired state and cached
     /// results. Returns the keys that expired.
-    pub fn advance(&mut self, stamp: Stamp, date: Date) -> Vec<Change> {
-        self.stamp = self.stamp.max(stamp);
-        self.entry_date = date;
-        self.latest_date = self.latest_date.max(date);
-        self.images.forget(self.latest_date);
-        self.letters.forget(self.latest_date);
-        self.links.forget(self.latest_date);
-        self.withdrawals.expire(date);
+    pub fn advance(&mut self, ledger_time: LedgerTime, timestamp: UnixMillis) -> Vec<KvChange> {
+        self.stamp = self.stamp.max(ledger_time);
+        self.entry_date = timestamp;
+        self.latest_date = self.latest_date.max(timestamp);
+        self.images.expire(self.latest_date);
+        self.letters.expire(self.latest_date);
+        self.links.expire(self.latest_date);
+        self.withdrawals.expire(timestamp);
         let expired = self.table.expire(self.stamp);
         self.revision += u64::from(!expired.is_empty());
-        self.answers.forget(self.stamp, ANSWERS_KEPT_MS);
-        self.without_trace.forget(self.stamp, WITHOUT_TRACE_KEPT_MS);
-        expired.into_iter().map(|key| Change::Gone { key, revision: self.revision }).collect()
+        self.answers.expire(self.stamp, DEDUP_TTL_MS);
+        self.without_trace.expire(self.stamp, UNRECORDED_DEDUP_TTL_MS);
+        expired.into_iter().map(|key| KvChange::Gone { key, revision: self.revision }).collect()
     }
 
     /// Returns one change per key that the write modified. Must be called immediately after the write is applied,
     /// because it reads the current values.
-    pub fn changes(&self, write: &Write, answer: &Answer) -> Vec<Change> {
-        let Ok(results) = answer.kv() else { return Vec::new() };
-        let done = write.operations().iter().zip(results).filter(|(_, result)| result.changes());
-        let keys: BTreeSet<&Bytes> = done.map(|(operation, _)| operation.key()).collect();
-        let gone = |key: &Bytes| Change::Gone { key: key.clone(), revision: self.revision };
-        let change = |key: &Bytes| self.get(key).map_or_else(|| gone(key), Change::Written);
+    pub fn changes(&self, write: &WriteCommand, result: &CommandResult) -> Vec<KvChange> {
+        let Ok(results) = result.kv() else { return Vec::new() };
+        let mutations = write.operations().iter().zip(results).filter(|(_, result)| result.is_mutation());
+        let keys: BTreeSet<&Bytes> = mutations.map(|(operation, _)| operation.key()).collect();
+        let deleted = |key: &Bytes| KvChange::Gone { key: key.clone(), revision: self.revision };
+        let change = |key: &Bytes| self.get(key).map_or_else(|| deleted(key), KvChange::Written);
         keys.into_iter().map(change).collect()
     }
 
     /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
     /// nothing.
-    pub fn apply(&mut self, commit: u64, write: &Write) -> Answer {
-        let refused = |why| Err(Refused { operation: 0, why });
+    pub fn apply(&mut self, commit: u64, write: &WriteCommand) -> CommandResult {
+        let reject = |reason| Err(CommandRejection { operation: 0, why: reason });
         let (commit, outcome) = match &write.request {
-            Request::Kv(operations) => return self.apply_operations(commit, write, operations),
-            Request::User { signed, command } => {
-                let done = self.users.apply(write.caller, *signed, command, self.entry_date);
-                (commit, done.map_or_else(refused, |()| Ok(Done::User)))
+            LedgerRequest::Kv(operations) => return self.apply_operations(commit, write, operations),
+            LedgerRequest::User { signed, command } => {
+                let output = self.users.apply(write.caller, *signed, command, self.entry_date);
+                (commit, output.map_or_else(reject, |()| Ok(CommandOutput::User)))
             }
-            Request::Image(command) => return self.apply_image(commit, write, command),
-            Request::Letter(command) => {
-                let done = self.apply_letter(commit, write, command);
-                (commit, done.map_or_else(refused, |done| Ok(Done::Letter(done))))
+            LedgerRequest::Image(command) => return self.apply_image(commit, write, command),
+            LedgerRequest::Letter(command) => {
+                let output = self.apply_inbox(commit, write, command);
+                (commit, output.map_or_else(reject, |output| Ok(CommandOutput::Letter(output))))
             }
-            Request::Link(command) => match self.apply_link(commit, write, command) {
-                Ok((commit, done)) => (commit, Ok(done)),
-                Err(why) => (commit, refused(why)),
+            LedgerRequest::Link(command) => match self.apply_link(commit, write, command) {
+                Ok((commit, output)) => (commit, Ok(output)),
+                Err(reason) => (commit, reject(reason)),
             },
         };
-        Answer { commit, revision: self.revision, outcome }
+        CommandResult { commit, revision: self.revision, outcome }
     }
 
-    fn apply_operations(&mut self, commit: u64, write: &Write, operations: &[KvOperation]) -> Answer {
-        let content = dedup::content(operations);
-        match self.answers.find(write.caller, write.id, content) {
-            Known::Answered(answer) => return answer,
-            Known::OtherContent => {
-                let outcome = Err(Refused { operation: 0, why: RefusedWhy::IdReused });
-                return Answer { commit, revision: self.revision, outcome };
+    fn apply_operations(&mut self, commit: u64, write: &WriteCommand, operations: &[KvOperation]) -> CommandResult {
+        let fingerprint = dedup::kv_fingerprint(operations);
+        match self.answers.lookup(write.caller, write.id, fingerprint) {
+            DedupLookup::Hit(result) => return result,
+            DedupLookup::IdReused => {
+                let outcome = Err(CommandRejection { operation: 0, why: LedgerError::IdReused });
+                return CommandResult { commit, revision: self.revision, outcome };
             }
-            Known::New => {}
+            DedupLookup::Miss => {}
         }
         let outcome = self.table.apply(operations, self.stamp, self.revision + 1);
         let (outcome, changed) = match outcome {
-            Ok((results, changed)) => (Ok(Done::Kv(results)), changed),
-            Err(refused) => (Err(refused), false),
+            Ok((results, changed)) => (Ok(CommandOutput::Kv(results)), changed),
+            Err(error) => (Err(error), false),
         };
         self.revision += u64::from(changed);
-        let answer = Answer { commit, revision: self.revision, outcome };
-        self.answers.keep(self.stamp, write.caller, write.id, content, &answer);
-        answer
+        let result = CommandResult { commit, revision: self.revision, outcome };
+        self.answers.insert(self.stamp, write.caller, write.id, fingerprint, &result);
+        result
     }
 
     /// Applies an image command. A rejection for an expired signature or an unauthorized user is not cached, so the
     /// caller can sign the request again. Every other command is evaluated once, and a delayed duplicate gets the
     /// cached result, except that a rejected view is reevaluated.
-    fn apply_image(&mut self, commit: u64, write: &Write, command: &ImageCommand) -> Answer {
+    fn apply_image(&mut self, commit: u64, write: &WriteCommand, command: &ImageCommand) -> CommandResult {
         let revision = self.revision;
-        let refused = |why| Answer { commit, revision, outcome: Err(Refused { operation: 0, why }) };
-        let by = match self.users.check(write.caller, command.signed, self.entry_date) {
-            Ok(by) => by,
-            Err(why) => return refused(why),
+        let reject =
+            |reason| CommandResult { commit, revision, outcome: Err(CommandRejection { operation: 0, why: reason }) };
+        let caller = match self.users.authenticate(write.caller, command.signed, self.entry_date) {
+            Ok(caller) => caller,
+            Err(reason) => return reject(reason),
         };
-        let content = dedup::content_of_image(command);
-        match self.without_trace.find(write.caller, write.id, content) {
-            Known::Answered(answer) => return answer,
-            Known::OtherContent => return refused(RefusedWhy::IdReused),
-            Known::New => {}
+        let fingerprint = dedup::image_fingerprint(command);
+        match self.without_trace.lookup(write.caller, write.id, fingerprint) {
+            DedupLookup::Hit(result) => return result,
+            DedupLookup::IdReused => return reject(LedgerError::IdReused),
+            DedupLookup::Miss => {}
         }
-        let (latest_date, entry_date) = (self.latest_date, self.entry_date);
-        let asked = Asked { commit, by, id: write.id, command, latest_date, entry_date };
+        let (max_timestamp, entry_timestamp) = (self.latest_date, self.entry_date);
+        let context = ImageCommandContext { commit, caller, id: write.id, command, max_timestamp, entry_timestamp };
         let applied =
-            self.images.apply(&asked, |user| self.users.may_have_rights(user) || self.links.get(user).is_some());
-        let leaves_a_trace = match &applied {
-            Ok(applied) => applied.leaves_a_trace,
+            self.images.apply(&context, |user| self.users.can_hold_rights(user) || self.links.get(user).is_some());
+        let is_recorded = match &applied {
+            Ok(applied) => applied.is_recorded,
             // The record already holds this ID, with the command that first used it.
-            Err(why) => *why == RefusedWhy::IdReused,
+            Err(reason) => *reason == LedgerError::IdReused,
         };
-        let answer = match applied {
-            Ok(Applied { commit, done, .. }) => Answer { commit, revision, outcome: Ok(Done::Image(done)) },
-            Err(why) => refused(why),
+        let result = match applied {
+            Ok(AppliedCommand { commit, output, .. }) => {
+                CommandResult { commit, revision, outcome: Ok(CommandOutput::Image(output)) }
+            }
+            Err(reason) => reject(reason),
         };
-        if !leaves_a_trace && !command.action.is_decided_anew() {
-            self.without_trace.keep(self.stamp, write.caller, write.id, content, &answer);
+        if !is_recorded && !command.action.is_reevaluated_on_retry() {
+            self.without_trace.insert(self.stamp, write.caller, write.id, fingerprint, &result);
         }
-        answer
+        result
     }
 
-    fn apply_letter(&mut self, commit: u64, write: &Write, command: &LetterCommand) -> Result<LetterDone, RefusedWhy> {
-        let by = self.users.check(write.caller, command.signed, self.entry_date)?;
-        let (id, latest_date, entry_date) = (write.id, self.latest_date, self.entry_date);
-        let kept_for_links = self.links.files().bytes_of(by);
-        let commanded = Commanded { commit, by, id, command, latest_date, entry_date, kept_for_links };
+    fn apply_inbox(
+        &mut self,
+        commit: u64,
+        write: &WriteCommand,
+        command: &InboxCommand,
+    ) -> Result<InboxOutcome, LedgerError> {
+        let caller = self.users.authenticate(write.caller, command.signed, self.entry_date)?;
+        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_date, self.entry_date);
+        let link_blob_bytes = self.links.blobs().owner_bytes(caller);
+        let context =
+            InboxCommandContext { commit, caller, id, command, max_timestamp, entry_timestamp, link_blob_bytes };
         let closed_offer = match command.action {
-            LetterAction::Close { number } => self.letters.kept().owner_and_file(number),
+            InboxAction::Close { number } => self.letters.offer_blobs().owner_and_blob(number),
             _ => None,
         };
-        let done = self.letters.apply(&commanded, &mut self.images, |user| self.users.may_have_rights(user))?;
-        if let Some((owner, file)) = closed_offer {
-            self.record_withdrawal(owner, file);
+        let output = self.letters.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
+        if let Some((owner, blob)) = closed_offer {
+            self.record_withdrawal(owner, blob);
         }
-        if let LetterAction::OfferKept { kept, .. } = &command.action
-            && self.references(by, kept.file)
+        if let InboxAction::OfferKept { kept: blob, .. } = &command.action
+            && self.references(caller, blob.file)
         {
-            self.withdrawals.remove(kept.file.hash);
+            self.withdrawals.remove(blob.file.hash);
         }
-        Ok(done)
+        Ok(output)
     }
 
     /// Whether an offer or a share link of `owner` references the blob.
-    fn references(&self, owner: UserId, file: KeptFile) -> bool {
-        self.letters.kept().files().contains(owner, file) || self.links.files().contains(owner, file)
+    fn references(&self, owner: UserId, blob: BlobRef) -> bool {
+        self.letters.offer_blobs().blobs().contains(owner, blob) || self.links.blobs().contains(owner, blob)
     }
 
     /// Marks a blob for prompt deletion, unless its owner still shares it with someone else.
-    fn record_withdrawal(&mut self, owner: UserId, file: KeptFile) {
-        if !self.references(owner, file) {
-            self.withdrawals.insert(file.hash, self.entry_date);
+    fn record_withdrawal(&mut self, owner: UserId, blob: BlobRef) {
+        if !self.references(owner, blob) {
+            self.withdrawals.insert(blob.hash, self.entry_date);
         }
     }
 
     /// Applies a share link command. Also returns the log index at which it took effect, which is an earlier one for a
     /// retried view.
-    fn apply_link(&mut self, commit: u64, write: &Write, command: &LinkCommand) -> Result<(u64, Done), RefusedWhy> {
-        let (id, latest_date, entry_date, node) = (write.id, self.latest_date, self.entry_date, command.node);
-        let numbered = |number, state| Ok((commit, Done::Letter(LetterDone { letter: Some((number, state)) })));
-        if let LinkAction::View { image } = command.action {
-            let Caller::User(by) = write.caller else { return Err(RefusedWhy::NoSuchLink) };
-            let link = self.open_link(by).filter(|link| link.pictures.contains_key(&image));
-            let owner = link.ok_or(RefusedWhy::NoSuchLink)?.owner;
+    fn apply_link(
+        &mut self,
+        commit: u64,
+        write: &WriteCommand,
+        command: &ShareLinkCommand,
+    ) -> Result<(u64, CommandOutput), LedgerError> {
+        let (id, max_timestamp, entry_timestamp, node) = (write.id, self.latest_date, self.entry_date, command.node);
+        let item_result =
+            |number, state| Ok((commit, CommandOutput::Letter(InboxOutcome { letter: Some((number, state)) })));
+        if let ShareLinkAction::View { image } = command.action {
+            let Caller::User(caller) = write.caller else { return Err(LedgerError::NoSuchLink) };
+            let link = self.active_link(caller).filter(|link| link.pictures.contains_key(&image));
+            let owner = link.ok_or(LedgerError::NoSuchLink)?.owner;
             // Link holders are untrusted and must not exhaust the owner's quota for all other recipients.
-            if self.images.bytes_of(owner) > BYTES_OF_AN_OWNER / 2 && self.images.done_at(image, by, id).is_none() {
-                return Err(RefusedWhy::OwnerIsFull);
+            if self.images.owner_bytes(owner) > MAX_BYTES_PER_OWNER / 2
+                && self.images.applied_at(image, caller, id).is_none()
+            {
+                return Err(LedgerError::OwnerIsFull);
             }
-            if self.images.is_revoked(image, by) {
-                return Err(RefusedWhy::RightRevoked);
+            if self.images.is_revoked(image, caller) {
+                return Err(LedgerError::RightRevoked);
             }
-            if self.images.done_at(image, by, id).is_some_and(|at| at.0.saturating_add(VIEW_MS) <= entry_date.0) {
-                return Err(RefusedWhy::ViewOver);
+            if self
+                .images
+                .applied_at(image, caller, id)
+                .is_some_and(|at| at.0.saturating_add(VIEW_TTL_MS) <= entry_timestamp.0)
+            {
+                return Err(LedgerError::ViewOver);
             }
-            let signed = Signed { key: UserKeyId([0; 8]), at: entry_date };
+            let signed = SignatureInfo { key: UserKeyId([0; 8]), at: entry_timestamp };
             let command = ImageCommand { image, terms: None, node, signed, action: ImageAction::View };
-            let asked = Asked { commit, by, id, command: &command, latest_date, entry_date };
-            let Applied { commit, done, .. } = self.images.apply(&asked, |_| false)?;
-            return Ok((commit, Done::Image(done)));
+            let context = ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
+            let AppliedCommand { commit, output, .. } = self.images.apply(&context, |_| false)?;
+            return Ok((commit, CommandOutput::Image(output)));
         }
-        let signed = command.signed.ok_or(RefusedWhy::UnknownCaller)?;
-        let by = self.users.check(write.caller, signed, entry_date)?;
+        let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
+        let caller = self.users.authenticate(write.caller, signed, entry_timestamp)?;
         match &command.action {
-            LinkAction::Make { link, most_bytes } => {
-                let known = self.links.get(link.id);
-                match known {
-                    Some(known) if known.owner != by => return Err(RefusedWhy::IdReused),
-                    Some(known) if known.made_by == id => return numbered(known.number, LetterState::Open),
-                    None if self.links.owned_by(by).count() >= OPEN_LINKS => return Err(RefusedWhy::TooManyLetters),
+            ShareLinkAction::Make { link, most_bytes: max_bytes } => {
+                let existing = self.links.get(link.id);
+                match existing {
+                    Some(existing) if existing.owner != caller => return Err(LedgerError::IdReused),
+                    Some(existing) if existing.made_by == id => {
+                        return item_result(existing.number, InboxItemState::Open);
+                    }
+                    None if self.links.owned_by(caller).count() >= MAX_OPEN_LINKS => {
+                        return Err(LedgerError::TooManyLetters);
+                    }
                     _ => {}
                 }
-                if link.until <= latest_date || link.until.0 > latest_date.0.saturating_add(LONGEST_MS) {
-                    return Err(RefusedWhy::Expired);
+                if link.until <= max_timestamp || link.until.0 > max_timestamp.0.saturating_add(MAX_LINK_TTL_MS) {
+                    return Err(LedgerError::Expired);
                 }
-                let new = match known {
-                    None => OpenLink::new(self.letters.next_number(), by, latest_date, id, link),
-                    Some(known) => known.grown(id, link),
+                let updated = match existing {
+                    None => ShareLinkRecord::new(self.letters.next_number(), caller, max_timestamp, id, link),
+                    Some(existing) => existing.extended(id, link),
                 };
-                if new.pictures.len() > MOST_PICTURES {
-                    return Err(RefusedWhy::TooManyLetters);
+                if updated.pictures.len() > MAX_IMAGES_PER_LINK {
+                    return Err(LedgerError::TooManyLetters);
                 }
-                let kept = self.links.files().bytes_of(by) + self.letters.kept().files().bytes_of(by);
-                let more = new.files().filter(|file| known.is_none_or(|known| known.file(file.hash).is_none()));
-                if more.fold(kept, |sum, file| sum.saturating_add(file.bytes)) > *most_bytes {
-                    return Err(RefusedWhy::TooMuchKept { most_bytes: *most_bytes });
+                let used_bytes =
+                    self.links.blobs().owner_bytes(caller) + self.letters.offer_blobs().blobs().owner_bytes(caller);
+                let added_blobs =
+                    updated.blobs().filter(|blob| existing.is_none_or(|existing| existing.file(blob.hash).is_none()));
+                if added_blobs.fold(used_bytes, |sum, blob| sum.saturating_add(blob.bytes)) > *max_bytes {
+                    return Err(LedgerError::TooMuchKept { most_bytes: *max_bytes });
                 }
                 // Grant the views atomically, on a cheap clone of the table.
                 let mut images = self.images.clone();
                 for (_, image, terms) in &link.pictures {
                     let action = ImageAction::SetQuota { user: link.id, left: link.views };
                     let command = ImageCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
-                    let asked = Asked { commit, by, id, command: &command, latest_date, entry_date };
-                    images.apply(&asked, |user| user == link.id)?;
+                    let context =
+                        ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
+                    images.apply(&context, |user| user == link.id)?;
                 }
                 self.images = images;
-                let number = new.number;
-                if known.is_none() {
-                    self.letters.take_number(number);
+                let number = updated.number;
+                if existing.is_none() {
+                    self.letters.reserve_number(number);
                 }
-                new.files().for_each(|file| self.withdrawals.remove(file.hash));
+                updated.blobs().for_each(|blob| self.withdrawals.remove(blob.hash));
                 self.links.remove(link.id);
-                self.links.insert(link.id, new);
-                numbered(number, LetterState::Open)
+                self.links.insert(link.id, updated);
+                item_result(number, InboxItemState::Open)
             }
-            LinkAction::Close { number } => {
-                match self.links.numbered(by, *number) {
+            ShareLinkAction::Close { number } => {
+                match self.links.id_by_number(caller, *number) {
                     Some(id) => {
-                        let files: Vec<KeptFile> = self.links.get(id).into_iter().flat_map(OpenLink::files).collect();
+                        let blobs: Vec<BlobRef> =
+                            self.links.get(id).into_iter().flat_map(ShareLinkRecord::blobs).collect();
                         self.links.remove(id);
-                        files.into_iter().for_each(|file| self.record_withdrawal(by, file));
+                        blobs.into_iter().for_each(|blob| self.record_withdrawal(caller, blob));
                     }
                     // A retry finds the link already removed.
-                    None if *number < self.letters.next_number() && self.letters.of_user(by, *number).is_none() => {}
-                    None => return Err(RefusedWhy::NoSuchLetter),
+                    None if *number < self.letters.next_number()
+                        && self.letters.get_for_user(caller, *number).is_none() => {}
+                    None => return Err(LedgerError::NoSuchLetter),
                 }
-                numbered(*number, LetterState::Withdrawn)
+                item_result(*number, InboxItemState::Withdrawn)
             }
-            LinkAction::View { .. } => Err(RefusedWhy::NoSuchLink),
+            ShareLinkAction::View { .. } => Err(LedgerError::NoSuchLink),
         }
     }
 
     /// Returns the share link with this ID if it has not expired and its owner is still allowed to share.
-    pub fn open_link(&self, id: UserId) -> Option<&OpenLink> {
+    pub fn active_link(&self, id: UserId) -> Option<&ShareLinkRecord> {
         let link = self.links.get(id)?;
-        (link.until > self.latest_date && self.users.may_have_rights(link.owner)).then_some(link)
+        (link.until > self.latest_date && self.users.can_hold_rights(link.owner)).then_some(link)
     }
 
-    pub fn links(&self) -> &Links {
+    pub fn links(&self) -> &ShareLinkTable {
         &self.links
     }
 
-    pub fn resets(&self) -> &Resets {
+    pub fn resets(&self) -> &KeyResets {
         &self.users.resets
     }
 
     /// Attaches the key resets, which a snapshot stores separately.
-    pub fn with_resets(mut self, resets: Resets) -> Ledger {
+    pub fn with_resets(mut self, resets: KeyResets) -> Ledger {
         self.users.resets = resets;
         self
     }
 
     /// Whether an administrator has allowed the named user to register with new keys.
-    pub fn may_have_new_keys(&self, name: &str) -> bool {
-        let user = self.users.named(name);
-        user.is_some_and(|user| self.users.may_have_new_keys(user.id, self.entry_date))
+    pub fn is_key_reset_allowed(&self, name: &str) -> bool {
+        let user = self.users.find_by_name(name);
+        user.is_some_and(|user| self.users.is_key_reset_allowed(user.id, self.entry_date))
     }
 
     /// Attaches the share links, which a snapshot stores separately.
-    pub fn with_links(self, links: Links) -> Ledger {
+    pub fn with_links(self, links: ShareLinkTable) -> Ledger {
         Ledger { links, ..self }
     }
 
@@ -366,28 +397,28 @@ impl Ledger {
         Ledger { withdrawals, ..self }
     }
 
-    pub fn letters(&self) -> &Letters {
+    pub fn inbox(&self) -> &InboxTable {
         &self.letters
     }
 
     /// Attaches the inbox table, which a snapshot stores separately.
-    pub fn with_letters(self, letters: Letters) -> Ledger {
-        Ledger { letters, ..self }
+    pub fn with_inbox(self, inbox: InboxTable) -> Ledger {
+        Ledger { letters: inbox, ..self }
     }
 
     /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
-    pub fn kept_files(&self) -> BTreeSet<KeptFile> {
-        let may_share = |owner| self.users.may_have_rights(owner);
-        let files = self.letters.kept().files().iter().chain(self.links.files().iter());
-        files.filter(|(owner, _)| may_share(*owner)).map(|(_, file)| file).collect()
+    pub fn referenced_blobs(&self) -> BTreeSet<BlobRef> {
+        let can_share = |owner| self.users.can_hold_rights(owner);
+        let blobs = self.letters.offer_blobs().blobs().iter().chain(self.links.blobs().iter());
+        blobs.filter(|(owner, _)| can_share(*owner)).map(|(_, blob)| blob).collect()
     }
 
     /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
     /// links.
-    pub fn kept_file(&self, user: UserId, number: u64) -> Option<KeptFile> {
-        let written = self.letters.of_user(user, number).filter(|written| self.users.may_have_rights(written.from));
-        let offered = written.and_then(|_| self.letters.kept().offer(number)).map(|offer| offer.file);
-        offered.or_else(|| Some(self.links.get(self.links.numbered(user, number)?)?.list))
+    pub fn find_blob(&self, user: UserId, number: u64) -> Option<BlobRef> {
+        let record = self.letters.get_for_user(user, number).filter(|record| self.users.can_hold_rights(record.from));
+        let offer_blob = record.and_then(|_| self.letters.offer_blobs().offer(number)).map(|offer| offer.file);
+        offer_blob.or_else(|| Some(self.links.get(self.links.id_by_number(user, number)?)?.list))
     }
 
     /// Returns the entry for `key`, unless it is missing or expired.
@@ -396,8 +427,8 @@ impl Ledger {
     }
 
     /// Lists the keys with `prefix` in order, starting after `after`. A page holds at most `limit` keys and
-    /// [`PAGE_LIMIT`] bytes.
-    pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Page {
+    /// [`MAX_PAGE_BYTES`] bytes.
+    pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> KvPage {
         self.table.list(prefix, after, limit, self.stamp)
     }
 
@@ -412,7 +443,7 @@ impl Ledger {
 
     /// Looks up a user by name.
     pub fn user_named(&self, name: &str) -> Option<User> {
-        self.users.named(name)
+        self.users.find_by_name(name)
     }
 
     /// Lists users in ID order, starting after `after`.
@@ -424,10 +455,15 @@ impl Ledger {
     /// wrap.
     ///
     /// # Errors
-    /// Returns [`RefusedWhy::NoRight`] if the user has no right to the image, or [`RefusedWhy::Expired`] if there is no
+    /// Returns [`LedgerError::NoRight`] if the user has no right to the image, or [`LedgerError::Expired`] if there is no
     /// record and the wrap has expired.
-    pub fn look(&self, image: ImageId, terms: &WrapTerms, by: UserId) -> Result<ImageRecord, RefusedWhy> {
-        self.images.look(image, terms, by, self.latest_date)
+    pub fn effective_rights(
+        &self,
+        image: ImageId,
+        terms: &WrapTerms,
+        caller: UserId,
+    ) -> Result<ImageRecord, LedgerError> {
+        self.images.effective_rights(image, terms, caller, self.latest_date)
     }
 
     /// Whether the image's owner has revoked the user's right to it.
@@ -437,7 +473,7 @@ impl Ledger {
 
     /// Whether the image has a record. Without one, the wrap alone determines access.
     pub fn has_image(&self, image: ImageId) -> bool {
-        self.images.has(image)
+        self.images.contains(image)
     }
 
     /// Returns an image's record, whose rights supersede those in the wrap.
@@ -465,23 +501,23 @@ impl Ledger {
     /// revision. `unix_ms`, the Unix time in milliseconds, gives distinct revisions to ledgers restored from the same
     /// state at different times.
     pub fn skip_lost_revisions(&mut self, unix_ms: u64) {
-        let by_time = unix_ms * REVISIONS_PER_MS;
-        self.revision = if by_time > self.revision { by_time } else { self.revision + SKIPPED_REVISIONS };
+        let time_based = unix_ms * MAX_REVISIONS_PER_MS;
+        self.revision = if time_based > self.revision { time_based } else { self.revision + FALLBACK_REVISION_SKIP };
     }
 
     /// Returns the number of users, images and keys.
-    pub fn amount(&self) -> Amount {
+    pub fn record_counts(&self) -> RecordCounts {
         let [users, images, keys] = [self.users.len(), self.images.len(), self.table.len()].map(|number| number as u64);
-        Amount { users, images, keys }
+        RecordCounts { users, images, keys }
     }
 
     /// The ledger time of the last entry, used to measure durations.
-    pub fn stamp(&self) -> Stamp {
+    pub fn stamp(&self) -> LedgerTime {
         self.stamp
     }
 
     /// The wall-clock timestamp of the last entry.
-    pub fn date(&self) -> Date {
+    pub fn date(&self) -> UnixMillis {
         self.entry_date
     }
 
@@ -493,68 +529,72 @@ impl Ledger {
 
     /// Approximate size of all tables, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
-        let rights = self.users.footprint_bytes() + self.images.footprint_bytes() + self.letters.footprint_bytes();
-        let rights = rights + self.links.footprint_bytes();
-        self.table.footprint_bytes(BESIDE_A_KEY) + rights
+        let sharing_bytes =
+            self.users.footprint_bytes() + self.images.footprint_bytes() + self.letters.footprint_bytes();
+        let sharing_bytes = sharing_bytes + self.links.footprint_bytes();
+        self.table.footprint_bytes(KEY_OVERHEAD_BYTES) + sharing_bytes
     }
 
     /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions
     /// and duplicates of applied writes.
-    pub fn has_room(&self, write: &Write, limit: u64) -> bool {
+    pub fn has_capacity_for(&self, write: &WriteCommand, limit: u64) -> bool {
         let fits = self.footprint_bytes() + write.size_bytes() as u64 <= limit;
         // Removing a right needs space only if the image has no record yet, because the command must then create one.
-        let only_takes_away = match &write.request {
-            Request::Image(command) => command.action.only_takes_away() && self.images.has(command.image),
-            _ => write.is_welcome_when_full(),
+        let is_shrinking = match &write.request {
+            LedgerRequest::Image(command) => {
+                command.action.only_reduces_rights() && self.images.contains(command.image)
+            }
+            _ => write.is_allowed_when_full(),
         };
-        fits || only_takes_away || self.has_answered(write)
+        fits || is_shrinking || self.is_duplicate(write)
     }
 
     /// Whether the write's result is already known, so that applying it changes nothing.
-    pub fn has_answered(&self, write: &Write) -> bool {
+    pub fn is_duplicate(&self, write: &WriteCommand) -> bool {
         match &write.request {
-            Request::Kv(operations) => {
-                !matches!(self.answers.find(write.caller, write.id, dedup::content(operations)), Known::New)
-            }
-            Request::Image(command) => match write.caller {
+            LedgerRequest::Kv(operations) => !matches!(
+                self.answers.lookup(write.caller, write.id, dedup::kv_fingerprint(operations)),
+                DedupLookup::Miss
+            ),
+            LedgerRequest::Image(command) => match write.caller {
                 Caller::User(user) => {
-                    let content = dedup::content_of_image(command);
-                    let without_trace = self.without_trace.find(write.caller, write.id, content);
-                    !matches!(without_trace, Known::New) || self.images.is_settled(user, write.id, command)
+                    let fingerprint = dedup::image_fingerprint(command);
+                    let lookup = self.without_trace.lookup(write.caller, write.id, fingerprint);
+                    !matches!(lookup, DedupLookup::Miss) || self.images.is_no_op(user, write.id, command)
                 }
                 Caller::Anyone | Caller::Administrator => false,
             },
-            Request::User { .. } | Request::Letter(_) | Request::Link(_) => false,
+            LedgerRequest::User { .. } | LedgerRequest::Letter(_) | LedgerRequest::Link(_) => false,
         }
     }
 
     /// Number of results cached for deduplication.
-    pub fn answers(&self) -> usize {
+    pub fn dedup_len(&self) -> usize {
         self.answers.len() + self.without_trace.len()
     }
 
     /// Approximate size of the cached key-value results, in bytes.
-    pub fn answers_bytes(&self) -> u64 {
+    pub fn dedup_bytes(&self) -> u64 {
         self.answers.size_bytes()
     }
 
     /// Approximate size of the cached results of unrecorded image commands, in bytes.
-    pub fn without_trace_bytes(&self) -> u64 {
+    pub fn unrecorded_dedup_bytes(&self) -> u64 {
         self.without_trace.size_bytes()
     }
 
     /// Whether any key or cached result is waiting to expire.
-    pub fn waits_for_time(&self) -> bool {
-        self.table.expires() || self.answers() > 0
+    pub fn has_pending_expiry(&self) -> bool {
+        self.table.has_expiring_keys() || self.dedup_len() > 0
     }
 
     /// Whether any key has expired by `now`. Removing it requires a log entry.
-    pub fn is_due(&self, now: Stamp) -> bool {
-        self.table.is_due(now)
+    pub fn has_expired_keys(&self, now: LedgerTime) -> bool {
+        self.table.has_expired_keys(now)
     }
 
     /// Whether any image record has expired by `now`. Removing it requires a log entry.
-    pub fn has_images_due(&self, now: Date) -> bool {
-        self.images.is_due(now)
+    pub fn has_expired_images(&self, now: UnixMillis) -> bool {
+        self.images.has_expired_records(now)
     }
 }

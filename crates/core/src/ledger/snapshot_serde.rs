@@ -5,15 +5,15 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::Stamp;
+use image_cloud_base::protocol::ledger::LedgerTime;
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 /// Deserializes borrowed bytes with a single copy.
-pub(super) fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-    struct Read;
-    impl Visitor<'_> for Read {
+pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    struct BytesVisitor;
+    impl Visitor<'_> for BytesVisitor {
         type Value = Bytes;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -24,7 +24,7 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Erro
             Ok(Bytes::copy_from_slice(bytes))
         }
     }
-    from.deserialize_bytes(Read)
+    deserializer.deserialize_bytes(BytesVisitor)
 }
 
 /// A key in the key-value table.
@@ -33,7 +33,7 @@ pub(super) struct Key(#[serde(deserialize_with = "bytes")] Bytes);
 
 /// An entry in the expiry index: expiry time and key.
 #[derive(Deserialize)]
-pub(super) struct DueKey(Stamp, #[serde(deserialize_with = "bytes")] Bytes);
+pub(super) struct DueKey(LedgerTime, #[serde(deserialize_with = "bytes")] Bytes);
 
 impl From<Key> for Bytes {
     fn from(key: Key) -> Bytes {
@@ -41,22 +41,22 @@ impl From<Key> for Bytes {
     }
 }
 
-impl From<DueKey> for (Stamp, Bytes) {
-    fn from(due: DueKey) -> (Stamp, Bytes) {
+impl From<DueKey> for (LedgerTime, Bytes) {
+    fn from(due: DueKey) -> (LedgerTime, Bytes) {
         (due.0, due.1)
     }
 }
 
 /// Deserializes a map element by element. Keys are read as `R` and converted.
-pub(super) fn map<'de, R, D, K, V>(from: D) -> Result<OrdMap<K, V>, D::Error>
+pub(super) fn map<'de, R, D, K, V>(deserializer: D) -> Result<OrdMap<K, V>, D::Error>
 where
     R: Deserialize<'de> + Into<K>,
     D: Deserializer<'de>,
     K: Ord + Clone,
     V: Deserialize<'de> + Clone,
 {
-    struct Read<R, K, V>(PhantomData<(R, K, V)>);
-    impl<'de, R, K, V> Visitor<'de> for Read<R, K, V>
+    struct MapVisitor<R, K, V>(PhantomData<(R, K, V)>);
+    impl<'de, R, K, V> Visitor<'de> for MapVisitor<R, K, V>
     where
         R: Deserialize<'de> + Into<K>,
         K: Ord + Clone,
@@ -76,18 +76,18 @@ where
             Ok(map)
         }
     }
-    from.deserialize_map(Read(PhantomData::<(R, K, V)>))
+    deserializer.deserialize_map(MapVisitor(PhantomData::<(R, K, V)>))
 }
 
 /// Deserializes a set element by element. Elements are read as `R` and converted.
-pub(super) fn set<'de, R, D, K>(from: D) -> Result<OrdSet<K>, D::Error>
+pub(super) fn set<'de, R, D, K>(deserializer: D) -> Result<OrdSet<K>, D::Error>
 where
     R: Deserialize<'de> + Into<K>,
     D: Deserializer<'de>,
     K: Ord + Clone,
 {
-    struct Read<R, K>(PhantomData<(R, K)>);
-    impl<'de, R: Deserialize<'de> + Into<K>, K: Ord + Clone> Visitor<'de> for Read<R, K> {
+    struct SetVisitor<R, K>(PhantomData<(R, K)>);
+    impl<'de, R: Deserialize<'de> + Into<K>, K: Ord + Clone> Visitor<'de> for SetVisitor<R, K> {
         type Value = OrdSet<K>;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -102,17 +102,17 @@ where
             Ok(set)
         }
     }
-    from.deserialize_seq(Read(PhantomData::<(R, K)>))
+    deserializer.deserialize_seq(SetVisitor(PhantomData::<(R, K)>))
 }
 
 /// Deserializes a vector element by element.
-pub(super) fn vector<'de, D, T>(from: D) -> Result<Vector<T>, D::Error>
+pub(super) fn vector<'de, D, T>(deserializer: D) -> Result<Vector<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Clone,
 {
-    struct Read<T>(PhantomData<T>);
-    impl<'de, T: Deserialize<'de> + Clone> Visitor<'de> for Read<T> {
+    struct VectorVisitor<T>(PhantomData<T>);
+    impl<'de, T: Deserialize<'de> + Clone> Visitor<'de> for VectorVisitor<T> {
         type Value = Vector<T>;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -127,5 +127,5 @@ where
             Ok(vector)
         }
     }
-    from.deserialize_seq(Read(PhantomData))
+    deserializer.deserialize_seq(VectorVisitor(PhantomData))
 }

@@ -8,7 +8,7 @@ use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult};
 use proptest::prelude::*;
 
-use super::kv::EXPIRED_AT_ONCE;
+use super::kv::MAX_KEY_EXPIRIES_PER_ENTRY;
 use super::*;
 
 fn bytes(text: &str) -> Bytes {
@@ -19,8 +19,8 @@ fn put(key: &str, value: &str) -> KvOperation {
     KvOperation::Put { key: bytes(key), value: bytes(value), expires_in_ms: None }
 }
 
-fn short_lived(key: &str, after: u64) -> KvOperation {
-    KvOperation::Put { key: bytes(key), value: bytes("soon gone"), expires_in_ms: Some(after) }
+fn put_with_ttl(key: &str, ttl_ms: u64) -> KvOperation {
+    KvOperation::Put { key: bytes(key), value: bytes("soon gone"), expires_in_ms: Some(ttl_ms) }
 }
 
 fn delete(key: &str) -> KvOperation {
@@ -31,277 +31,298 @@ fn require(key: &str, expect: Expectation) -> KvOperation {
     KvOperation::Require { key: bytes(key), expect }
 }
 
-fn add(key: &str, by: i64, floor: Option<i64>) -> KvOperation {
-    KvOperation::Add { key: bytes(key), by, floor }
+fn add(key: &str, delta: i64, floor: Option<i64>) -> KvOperation {
+    KvOperation::Add { key: bytes(key), by: delta, floor }
 }
 
 /// A ledger that assigns each write a fresh request ID and log index.
 #[derive(Default)]
-struct Log {
+struct Harness {
     ledger: Ledger,
     commit: u64,
 }
 
-impl Log {
-    fn write(&mut self, operations: Vec<KvOperation>) -> Answer {
+impl Harness {
+    fn write(&mut self, operations: Vec<KvOperation>) -> CommandResult {
         let id = RequestId(u128::from(self.commit + 1).to_be_bytes());
-        self.write_as(id, operations)
+        self.write_with_id(id, operations)
     }
 
-    fn write_as(&mut self, id: RequestId, operations: Vec<KvOperation>) -> Answer {
+    fn write_with_id(&mut self, id: RequestId, operations: Vec<KvOperation>) -> CommandResult {
         self.commit += 1;
-        self.ledger.apply(self.commit, &Write::kv(id, operations))
+        self.ledger.apply(self.commit, &WriteCommand::kv(id, operations))
     }
 
-    fn refused(&mut self, operations: Vec<KvOperation>) -> (u32, RefusedWhy) {
-        let refused = self.write(operations).outcome.expect_err("it must be refused");
-        (refused.operation, refused.why)
+    fn expect_rejection(&mut self, operations: Vec<KvOperation>) -> (u32, LedgerError) {
+        let error = self.write(operations).outcome.expect_err("it must be refused");
+        (error.operation, error.why)
     }
 
     fn value(&self, key: &str) -> Option<String> {
-        self.ledger.get(key.as_bytes()).map(|found| String::from_utf8(found.value.to_vec()).unwrap())
+        self.ledger.get(key.as_bytes()).map(|entry| String::from_utf8(entry.value.to_vec()).unwrap())
     }
 }
 
 #[test]
-fn revisions_count_changes_as_etcd_counts_them() {
-    let mut log = Log::default();
-    assert_eq!(log.write(vec![put("color", "blue")]).revision, 1);
-    assert_eq!(log.write(vec![put("shape", "round"), put("color", "red")]).revision, 2, "one command, one revision");
-    let color = log.ledger.get(b"color").unwrap();
+fn revisions_follow_etcd_semantics() {
+    let mut harness = Harness::default();
+    assert_eq!(harness.write(vec![put("color", "blue")]).revision, 1);
+    assert_eq!(
+        harness.write(vec![put("shape", "round"), put("color", "red")]).revision,
+        2,
+        "one command, one revision"
+    );
+    let color = harness.ledger.get(b"color").unwrap();
     assert_eq!((color.create_revision, color.mod_revision, color.version), (1, 2, 2));
 
-    let gone = log.write(vec![delete("color")]);
-    assert_eq!((gone.revision, gone.kv()), (3, Ok(&[KvResult::Deleted(true)][..])));
-    let nothing = log.write(vec![delete("color")]);
-    assert_eq!((nothing.revision, nothing.kv()), (3, Ok(&[KvResult::Deleted(false)][..])), "nothing changed");
-    log.write(vec![put("color", "green")]);
-    let color = log.ledger.get(b"color").unwrap();
+    let deleted = harness.write(vec![delete("color")]);
+    assert_eq!((deleted.revision, deleted.kv()), (3, Ok(&[KvResult::Deleted(true)][..])));
+    let no_op = harness.write(vec![delete("color")]);
+    assert_eq!((no_op.revision, no_op.kv()), (3, Ok(&[KvResult::Deleted(false)][..])), "nothing changed");
+    harness.write(vec![put("color", "green")]);
+    let color = harness.ledger.get(b"color").unwrap();
     assert_eq!((color.create_revision, color.mod_revision, color.version), (4, 4, 1), "the key begins anew");
 }
 
 #[test]
-fn a_command_is_done_as_a_whole_or_not_at_all() {
-    let mut log = Log::default();
-    log.write(vec![put("a", "1")]);
-    let before = log.ledger.clone();
-    let why = log.refused(vec![put("a", "2"), delete("a"), short_lived("b", 5), require("c", Expectation::Present)]);
-    assert_eq!(why, (3, RefusedWhy::NotAsExpected { mod_revision: None }));
-    assert_eq!((log.value("a").as_deref(), log.value("b")), (Some("1"), None));
-    assert_eq!((log.ledger.revision(), log.ledger.size_bytes()), (before.revision(), before.size_bytes()));
-    assert!(!log.ledger.is_due(Stamp(u64::MAX)), "the refused key does not expire later");
+fn commands_are_atomic() {
+    let mut harness = Harness::default();
+    harness.write(vec![put("a", "1")]);
+    let before = harness.ledger.clone();
+    let rejection = harness.expect_rejection(vec![
+        put("a", "2"),
+        delete("a"),
+        put_with_ttl("b", 5),
+        require("c", Expectation::Present),
+    ]);
+    assert_eq!(rejection, (3, LedgerError::NotAsExpected { mod_revision: None }));
+    assert_eq!((harness.value("a").as_deref(), harness.value("b")), (Some("1"), None));
+    assert_eq!((harness.ledger.revision(), harness.ledger.size_bytes()), (before.revision(), before.size_bytes()));
+    assert!(!harness.ledger.has_expired_keys(LedgerTime(u64::MAX)), "the refused key does not expire later");
 }
 
 #[test]
 fn compare_and_swap_requires_the_expected_value() {
-    let mut log = Log::default();
+    let mut harness = Harness::default();
     let swap = |expect, value: &str| vec![require("k", expect), put("k", value)];
-    assert!(log.write(swap(Expectation::Absent, "1")).outcome.is_ok());
-    assert_eq!(log.refused(swap(Expectation::Absent, "2")).1, RefusedWhy::NotAsExpected { mod_revision: Some(1) });
-    assert!(log.write(swap(Expectation::Value(bytes("1")), "2")).outcome.is_ok());
-    assert!(log.write(swap(Expectation::ModRevision(1), "3")).outcome.is_err());
-    assert!(log.write(swap(Expectation::ModRevision(2), "3")).outcome.is_ok());
-    assert!(log.write(swap(Expectation::Present, "4")).outcome.is_ok());
-    assert_eq!(log.value("k").as_deref(), Some("4"));
+    assert!(harness.write(swap(Expectation::Absent, "1")).outcome.is_ok());
+    assert_eq!(
+        harness.expect_rejection(swap(Expectation::Absent, "2")).1,
+        LedgerError::NotAsExpected { mod_revision: Some(1) }
+    );
+    assert!(harness.write(swap(Expectation::Value(bytes("1")), "2")).outcome.is_ok());
+    assert!(harness.write(swap(Expectation::ModRevision(1), "3")).outcome.is_err());
+    assert!(harness.write(swap(Expectation::ModRevision(2), "3")).outcome.is_ok());
+    assert!(harness.write(swap(Expectation::Present, "4")).outcome.is_ok());
+    assert_eq!(harness.value("k").as_deref(), Some("4"));
 }
 
 #[test]
-fn a_counter_never_goes_below_its_floor() {
-    let mut log = Log::default();
-    assert_eq!(log.write(vec![add("views", 2, None)]).kv(), Ok(&[KvResult::Sum(2)][..]));
-    for left in [1, 0] {
-        assert_eq!(log.write(vec![add("views", -1, Some(0))]).kv(), Ok(&[KvResult::Sum(left)][..]));
+fn counter_never_drops_below_floor() {
+    let mut harness = Harness::default();
+    assert_eq!(harness.write(vec![add("views", 2, None)]).kv(), Ok(&[KvResult::Sum(2)][..]));
+    for remaining in [1, 0] {
+        assert_eq!(harness.write(vec![add("views", -1, Some(0))]).kv(), Ok(&[KvResult::Sum(remaining)][..]));
     }
-    assert_eq!(log.refused(vec![add("views", -1, Some(0))]).1, RefusedWhy::BelowFloor { value: 0, floor: 0 });
-    assert_eq!(log.value("views").as_deref(), Some("0"));
+    assert_eq!(
+        harness.expect_rejection(vec![add("views", -1, Some(0))]).1,
+        LedgerError::BelowFloor { value: 0, floor: 0 }
+    );
+    assert_eq!(harness.value("views").as_deref(), Some("0"));
 
-    log.write(vec![put("text", "blue"), put("large", &i64::MAX.to_string())]);
-    assert_eq!(log.refused(vec![add("text", 1, None)]).1, RefusedWhy::NotANumber);
-    assert_eq!(log.refused(vec![add("large", 1, None)]).1, RefusedWhy::Overflow);
+    harness.write(vec![put("text", "blue"), put("large", &i64::MAX.to_string())]);
+    assert_eq!(harness.expect_rejection(vec![add("text", 1, None)]).1, LedgerError::NotANumber);
+    assert_eq!(harness.expect_rejection(vec![add("large", 1, None)]).1, LedgerError::Overflow);
 }
 
 #[test]
-fn a_repeated_id_gets_the_first_answer_or_is_refused_for_other_content() {
-    let mut log = Log::default();
+fn retry_gets_cached_result_and_id_reuse_is_rejected() {
+    let mut harness = Harness::default();
     let id = RequestId([9; 16]);
-    log.write(vec![put("n", "5")]);
-    let first = log.write_as(id, vec![add("n", -1, Some(0))]);
-    log.write(vec![put("n", "100")]);
-    assert_eq!(log.write_as(id, vec![add("n", -1, Some(0))]), first, "commit and revision included");
-    assert_eq!(log.value("n").as_deref(), Some("100"), "nothing was done again");
+    harness.write(vec![put("n", "5")]);
+    let first = harness.write_with_id(id, vec![add("n", -1, Some(0))]);
+    harness.write(vec![put("n", "100")]);
+    assert_eq!(harness.write_with_id(id, vec![add("n", -1, Some(0))]), first, "commit and revision included");
+    assert_eq!(harness.value("n").as_deref(), Some("100"), "nothing was done again");
 
-    let other = log.write_as(id, vec![add("n", -2, Some(0))]);
-    assert_eq!(other.outcome.unwrap_err().why, RefusedWhy::IdReused);
+    let conflict = harness.write_with_id(id, vec![add("n", -2, Some(0))]);
+    assert_eq!(conflict.outcome.unwrap_err().why, LedgerError::IdReused);
 
-    let restored: Ledger = codec::decode(&codec::encode(&log.ledger).unwrap()).unwrap();
-    assert_eq!(restored, log.ledger);
-    log.ledger = restored;
-    assert_eq!(log.write_as(id, vec![add("n", -1, Some(0))]), first, "also from a snapshot");
+    let restored: Ledger = codec::decode(&codec::encode(&harness.ledger).unwrap()).unwrap();
+    assert_eq!(restored, harness.ledger);
+    harness.ledger = restored;
+    assert_eq!(harness.write_with_id(id, vec![add("n", -1, Some(0))]), first, "also from a snapshot");
 }
 
 /// The precondition may hold by the time of the retry, but the client must still get the original result.
 #[test]
-fn a_refusal_is_stored_like_any_answer() {
-    let mut log = Log::default();
+fn rejections_are_cached() {
+    let mut harness = Harness::default();
     let id = RequestId([3; 16]);
-    let refused = log.write_as(id, vec![require("k", Expectation::Present)]);
-    log.write(vec![put("k", "there now")]);
-    assert_eq!(log.write_as(id, vec![require("k", Expectation::Present)]), refused);
+    let rejection = harness.write_with_id(id, vec![require("k", Expectation::Present)]);
+    harness.write(vec![put("k", "there now")]);
+    assert_eq!(harness.write_with_id(id, vec![require("k", Expectation::Present)]), rejection);
 }
 
 #[test]
-fn answers_are_forgotten_after_their_time_but_not_before() {
-    let mut log = Log::default();
+fn cached_results_expire_only_after_ttl() {
+    let mut harness = Harness::default();
     let id = RequestId([7; 16]);
-    log.ledger.advance(Stamp(1_000), Date(0));
-    let first = log.write_as(id, vec![put("k", "1")]);
+    harness.ledger.advance(LedgerTime(1_000), UnixMillis(0));
+    let first = harness.write_with_id(id, vec![put("k", "1")]);
     for second in 1..=60 {
-        log.ledger.advance(Stamp(1_000 + second * 1_000), Date(0));
-        log.write(vec![put("other", "x")]);
+        harness.ledger.advance(LedgerTime(1_000 + second * 1_000), UnixMillis(0));
+        harness.write(vec![put("other", "x")]);
     }
-    assert_eq!(log.write_as(id, vec![put("k", "1")]), first, "kept for {ANSWERS_KEPT_MS} ms");
-    log.ledger.advance(Stamp(1_000 + 3 * ANSWERS_KEPT_MS), Date(0));
-    assert_eq!(log.ledger.answers(), 0);
+    assert_eq!(harness.write_with_id(id, vec![put("k", "1")]), first, "kept for {DEDUP_TTL_MS} ms");
+    harness.ledger.advance(LedgerTime(1_000 + 3 * DEDUP_TTL_MS), UnixMillis(0));
+    assert_eq!(harness.ledger.dedup_len(), 0);
 }
 
 /// The newest results are in the memtable and the rest are in runs. All must be retrievable, both before and after a
 /// snapshot restore.
 #[test]
-fn answers_of_every_age_are_found_and_a_snapshot_restores_the_same_state() {
-    let mut log = Log::default();
-    let mut answered = Vec::new();
+fn cached_results_of_all_ages_survive_snapshot() {
+    let mut harness = Harness::default();
+    let mut results = Vec::new();
     for second in 0..50u64 {
-        log.ledger.advance(Stamp(1_000 + second * 1_000), Date(0));
+        harness.ledger.advance(LedgerTime(1_000 + second * 1_000), UnixMillis(0));
         for number in 0..20u64 {
             let mut id = [0; 16];
             // Scramble the IDs so that their order differs from the request order.
             id[..8].copy_from_slice(&(second * 20 + number).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
             let value = format!("{second}.{number}");
-            answered.push((RequestId(id), value.clone(), log.write_as(RequestId(id), vec![put("k", &value)])));
+            results.push((RequestId(id), value.clone(), harness.write_with_id(RequestId(id), vec![put("k", &value)])));
         }
     }
-    let bytes = codec::encode(&log.ledger).unwrap();
+    let bytes = codec::encode(&harness.ledger).unwrap();
     let restored: Ledger = codec::decode(&bytes).unwrap();
-    assert!(restored == log.ledger, "the snapshot restores another state");
+    assert!(restored == harness.ledger, "the snapshot restores another state");
     assert_eq!(codec::encode(&restored).unwrap(), bytes);
-    for ledger in [log.ledger, restored] {
-        assert_eq!(ledger.answers(), answered.len());
-        let mut log = Log { ledger, commit: 0 };
-        for (id, value, first) in &answered {
-            assert_eq!(log.write_as(*id, vec![put("k", value)]), *first);
+    for ledger in [harness.ledger, restored] {
+        assert_eq!(ledger.dedup_len(), results.len());
+        let mut harness = Harness { ledger, commit: 0 };
+        for (id, value, first) in &results {
+            assert_eq!(harness.write_with_id(*id, vec![put("k", value)]), *first);
         }
     }
 }
 
 #[test]
-fn an_expired_key_is_gone_and_the_time_never_goes_back() {
-    let mut log = Log::default();
-    log.ledger.advance(Stamp(1_000), Date(0));
-    log.write(vec![short_lived("k", 500), short_lived("counter", 500), put("stays", "1")]);
-    log.ledger.advance(Stamp(900), Date(0));
-    assert_eq!(log.ledger.stamp(), Stamp(1_000));
-    log.ledger.advance(Stamp(1_499), Date(0));
-    assert!(log.value("k").is_some() && !log.ledger.is_due(Stamp(1_499)));
-    assert!(log.ledger.is_due(Stamp(1_500)));
+fn keys_expire_and_ledger_time_is_monotonic() {
+    let mut harness = Harness::default();
+    harness.ledger.advance(LedgerTime(1_000), UnixMillis(0));
+    harness.write(vec![put_with_ttl("k", 500), put_with_ttl("counter", 500), put("stays", "1")]);
+    harness.ledger.advance(LedgerTime(900), UnixMillis(0));
+    assert_eq!(harness.ledger.stamp(), LedgerTime(1_000));
+    harness.ledger.advance(LedgerTime(1_499), UnixMillis(0));
+    assert!(harness.value("k").is_some() && !harness.ledger.has_expired_keys(LedgerTime(1_499)));
+    assert!(harness.ledger.has_expired_keys(LedgerTime(1_500)));
 
-    let before = log.ledger.revision();
-    log.ledger.advance(Stamp(1_500), Date(0));
-    assert_eq!(log.value("k"), None);
-    assert_eq!(log.ledger.revision(), before + 1, "it is a change like any other");
-    assert_eq!(log.ledger.list(b"", None, 10).items.len(), 1);
-    assert_eq!(log.write(vec![require("k", Expectation::Absent), put("k", "anew")]).kv().unwrap().len(), 2);
+    let before = harness.ledger.revision();
+    harness.ledger.advance(LedgerTime(1_500), UnixMillis(0));
+    assert_eq!(harness.value("k"), None);
+    assert_eq!(harness.ledger.revision(), before + 1, "it is a change like any other");
+    assert_eq!(harness.ledger.list(b"", None, 10).items.len(), 1);
+    assert_eq!(harness.write(vec![require("k", Expectation::Absent), put("k", "anew")]).kv().unwrap().len(), 2);
 }
 
 #[test]
-fn many_keys_that_expire_together_are_hidden_at_once_and_removed_in_steps() {
-    let mut log = Log::default();
-    log.write((0..2_500).map(|number| short_lived(&format!("k{number}"), 5)).collect());
-    log.ledger.advance(Stamp(5), Date(0));
-    assert!(log.ledger.list(b"", None, 1_000).items.is_empty());
-    assert!(log.ledger.is_due(Stamp(5)), "more keys than one entry removes");
+fn mass_expiry_hides_keys_immediately_and_removes_them_in_batches() {
+    let mut harness = Harness::default();
+    harness.write((0..2_500).map(|number| put_with_ttl(&format!("k{number}"), 5)).collect());
+    harness.ledger.advance(LedgerTime(5), UnixMillis(0));
+    assert!(harness.ledger.list(b"", None, 1_000).items.is_empty());
+    assert!(harness.ledger.has_expired_keys(LedgerTime(5)), "more keys than one entry removes");
     let mut steps = 1;
-    while log.ledger.is_due(Stamp(5)) {
-        log.ledger.advance(Stamp(5), Date(0));
+    while harness.ledger.has_expired_keys(LedgerTime(5)) {
+        harness.ledger.advance(LedgerTime(5), UnixMillis(0));
         steps += 1;
     }
-    assert_eq!((log.ledger.size_bytes(), steps), (0, 3));
+    assert_eq!((harness.ledger.size_bytes(), steps), (0, 3));
 }
 
 /// Watchers are notified of an expiry even if the key is deleted before it is removed.
 #[test]
 fn deleting_an_expired_key_does_not_hide_its_expiry_from_watchers() {
-    let mut log = Log::default();
-    log.write((0..EXPIRED_AT_ONCE + 1).map(|number| short_lived(&format!("k{number:05}"), 5)).collect());
-    log.ledger.advance(Stamp(5), Date(0));
-    let last = format!("k{EXPIRED_AT_ONCE:05}");
-    assert_eq!(log.write(vec![delete(&last)]).kv(), Ok(&[KvResult::Deleted(false)][..]));
-    let expired: Vec<Bytes> = log.ledger.advance(Stamp(5), Date(0)).iter().map(|change| change.key().clone()).collect();
+    let mut harness = Harness::default();
+    harness
+        .write((0..MAX_KEY_EXPIRIES_PER_ENTRY + 1).map(|number| put_with_ttl(&format!("k{number:05}"), 5)).collect());
+    harness.ledger.advance(LedgerTime(5), UnixMillis(0));
+    let last = format!("k{MAX_KEY_EXPIRIES_PER_ENTRY:05}");
+    assert_eq!(harness.write(vec![delete(&last)]).kv(), Ok(&[KvResult::Deleted(false)][..]));
+    let expired: Vec<Bytes> =
+        harness.ledger.advance(LedgerTime(5), UnixMillis(0)).iter().map(|change| change.key().clone()).collect();
     assert_eq!(expired, [bytes(&last)]);
 }
 
 #[test]
-fn a_key_that_expires_counts_twice() {
-    let mut log = Log::default();
-    log.write(vec![put("key", "value")]);
-    let once = log.ledger.footprint_bytes();
-    log.write(vec![KvOperation::Put { key: bytes("key"), value: bytes("value"), expires_in_ms: Some(5) }]);
-    assert_eq!(log.ledger.footprint_bytes(), once + 3 + BESIDE_A_KEY);
-    let restored: Ledger = codec::decode(&codec::encode(&log.ledger).unwrap()).unwrap();
-    assert_eq!(restored, log.ledger);
-    log.write(vec![put("key", "value")]);
-    assert_eq!(log.ledger.footprint_bytes(), once);
-    log.write(vec![delete("key")]);
-    assert_eq!(log.ledger.footprint_bytes(), 0);
+fn key_with_ttl_counts_twice_in_footprint() {
+    let mut harness = Harness::default();
+    harness.write(vec![put("key", "value")]);
+    let base_size = harness.ledger.footprint_bytes();
+    harness.write(vec![KvOperation::Put { key: bytes("key"), value: bytes("value"), expires_in_ms: Some(5) }]);
+    assert_eq!(harness.ledger.footprint_bytes(), base_size + 3 + KEY_OVERHEAD_BYTES);
+    let restored: Ledger = codec::decode(&codec::encode(&harness.ledger).unwrap()).unwrap();
+    assert_eq!(restored, harness.ledger);
+    harness.write(vec![put("key", "value")]);
+    assert_eq!(harness.ledger.footprint_bytes(), base_size);
+    harness.write(vec![delete("key")]);
+    assert_eq!(harness.ledger.footprint_bytes(), 0);
 }
 
 #[test]
-fn answers_are_counted_in_bytes_until_they_are_forgotten() {
-    let mut log = Log::default();
-    log.write(vec![put("a", "1")]);
-    let one = log.ledger.answers_bytes();
-    log.write((0..100).map(|_| put("a", "1")).collect());
-    log.refused(vec![require("a", Expectation::Absent)]);
-    assert!(log.ledger.answers_bytes() > 3 * one + 100);
-    let restored: Ledger = codec::decode(&codec::encode(&log.ledger).unwrap()).unwrap();
-    assert_eq!(restored.answers_bytes(), log.ledger.answers_bytes());
-    log.ledger.advance(Stamp(3 * ANSWERS_KEPT_MS), Date(0));
-    assert_eq!(log.ledger.answers_bytes(), 0);
-    assert!(!log.ledger.waits_for_time());
+fn cached_results_count_toward_size_until_expired() {
+    let mut harness = Harness::default();
+    harness.write(vec![put("a", "1")]);
+    let single_result_bytes = harness.ledger.dedup_bytes();
+    harness.write((0..100).map(|_| put("a", "1")).collect());
+    harness.expect_rejection(vec![require("a", Expectation::Absent)]);
+    assert!(harness.ledger.dedup_bytes() > 3 * single_result_bytes + 100);
+    let restored: Ledger = codec::decode(&codec::encode(&harness.ledger).unwrap()).unwrap();
+    assert_eq!(restored.dedup_bytes(), harness.ledger.dedup_bytes());
+    harness.ledger.advance(LedgerTime(3 * DEDUP_TTL_MS), UnixMillis(0));
+    assert_eq!(harness.ledger.dedup_bytes(), 0);
+    assert!(!harness.ledger.has_pending_expiry());
 }
 
 /// The maps' own `Deserialize` impls would preallocate based on the length prefix.
 #[test]
-fn a_snapshot_with_a_false_length_takes_no_memory() {
-    let mut log = Log::default();
-    log.write(vec![short_lived("key", 5)]);
-    let whole = codec::encode_snapshot(&log.ledger).unwrap();
-    for at in 0..whole.len() {
+fn corrupt_snapshot_length_does_not_allocate() {
+    let mut harness = Harness::default();
+    harness.write(vec![put_with_ttl("key", 5)]);
+    let snapshot = codec::encode_snapshot(&harness.ledger).unwrap();
+    for offset in 0..snapshot.len() {
         // Marker 253: a length of 8 bytes follows.
-        let mut altered = whole[..at].to_vec();
-        altered.push(253);
-        altered.extend_from_slice(&(1u64 << 60).to_le_bytes());
-        altered.extend_from_slice(&whole[at + 1..]);
-        let _ = codec::decode_snapshot::<Ledger>(&altered);
-        assert!(codec::decode_snapshot::<Ledger>(&whole[..at]).is_err());
+        let mut corrupted = snapshot[..offset].to_vec();
+        corrupted.push(253);
+        corrupted.extend_from_slice(&(1u64 << 60).to_le_bytes());
+        corrupted.extend_from_slice(&snapshot[offset + 1..]);
+        let _ = codec::decode_snapshot::<Ledger>(&corrupted);
+        assert!(codec::decode_snapshot::<Ledger>(&snapshot[..offset]).is_err());
     }
 }
 
 #[test]
-fn lists_come_in_order_and_in_pages() {
-    let mut log = Log::default();
+fn lists_are_sorted_and_paginated() {
+    let mut harness = Harness::default();
     for key in ["b/2", "a", "b/1", "b", "c", "b/3"] {
-        log.write(vec![put(key, "x")]);
+        harness.write(vec![put(key, "x")]);
     }
-    let keys = |page: &Page| page.items.iter().map(|item| item.key.clone()).collect::<Vec<_>>();
-    let first = log.ledger.list(b"b", None, 2);
+    let keys = |page: &KvPage| page.items.iter().map(|item| item.key.clone()).collect::<Vec<_>>();
+    let first = harness.ledger.list(b"b", None, 2);
     assert_eq!((keys(&first), first.more), (vec![bytes("b"), bytes("b/1")], true));
-    let rest = log.ledger.list(b"b", Some(b"b/1"), 10);
+    let rest = harness.ledger.list(b"b", Some(b"b/1"), 10);
     assert_eq!((keys(&rest), rest.more), (vec![bytes("b/2"), bytes("b/3")], false));
-    assert_eq!(log.ledger.list(b"b", Some(b"a"), 10).items.len(), 4, "a start before the prefix leaves nothing out");
+    assert_eq!(
+        harness.ledger.list(b"b", Some(b"a"), 10).items.len(),
+        4,
+        "a start before the prefix leaves nothing out"
+    );
 
-    let large = "v".repeat(PAGE_LIMIT * 2 / 3);
-    log.write(vec![put("x1", &large), put("x2", &large)]);
-    let page = log.ledger.list(b"x", None, 10);
+    let large = "v".repeat(MAX_PAGE_BYTES * 2 / 3);
+    harness.write(vec![put("x1", &large), put("x2", &large)]);
+    let page = harness.ledger.list(b"x", None, 10);
     assert_eq!((page.items.len(), page.more), (1, true), "a page is bounded in bytes, too");
 }
 
@@ -315,7 +336,7 @@ fn operation() -> impl Strategy<Value = KvOperation> {
         (key.clone(), number.clone())
             .prop_map(|(key, value)| require(key, Expectation::Value(bytes(&value.to_string())))),
         key.clone().prop_map(|key| require(key, Expectation::Absent)),
-        (key, number, prop::option::of(-1i64..2)).prop_map(|(key, by, floor)| add(key, by, floor)),
+        (key, number, prop::option::of(-1i64..2)).prop_map(|(key, delta, floor)| add(key, delta, floor)),
     ]
 }
 
@@ -331,8 +352,8 @@ fn model(store: &BTreeMap<Bytes, i64>, operations: &[KvOperation]) -> Option<BTr
                 (store.get(key) == Some(&parse(value))).then_some(())?;
             }
             KvOperation::Require { key, .. } => (!store.contains_key(key)).then_some(())?,
-            KvOperation::Add { key, by, floor } => {
-                let sum = store.get(key).copied().unwrap_or(0) + by;
+            KvOperation::Add { key, by: delta, floor } => {
+                let sum = store.get(key).copied().unwrap_or(0) + delta;
                 floor.is_none_or(|floor| sum >= floor).then_some(())?;
                 store.insert(key.clone(), sum);
             }
@@ -343,36 +364,36 @@ fn model(store: &BTreeMap<Bytes, i64>, operations: &[KvOperation]) -> Option<BTr
 
 proptest! {
     #[test]
-    fn the_table_agrees_with_a_simple_model(commands in prop::collection::vec(prop::collection::vec(operation(), 1..5), 1..60)) {
-        let mut log = Log::default();
+    fn table_matches_reference_model(commands in prop::collection::vec(prop::collection::vec(operation(), 1..5), 1..60)) {
+        let mut harness = Harness::default();
         let mut store = BTreeMap::new();
         for operations in commands {
             let expected = model(&store, &operations);
-            let answer = log.write(operations);
-            prop_assert_eq!(answer.outcome.is_ok(), expected.is_some());
+            let result = harness.write(operations);
+            prop_assert_eq!(result.outcome.is_ok(), expected.is_some());
             store = expected.unwrap_or(store);
-            let held: BTreeMap<Bytes, i64> = log.ledger.list(b"", None, 100).items.into_iter()
+            let actual: BTreeMap<Bytes, i64> = harness.ledger.list(b"", None, 100).items.into_iter()
                 .map(|item| (item.key, std::str::from_utf8(&item.value).unwrap().parse().unwrap())).collect();
-            prop_assert_eq!(&held, &store);
+            prop_assert_eq!(&actual, &store);
             let size: usize = store.iter().map(|(key, value)| key.len() + value.to_string().len()).sum();
-            prop_assert_eq!(log.ledger.size_bytes(), size as u64);
+            prop_assert_eq!(harness.ledger.size_bytes(), size as u64);
         }
     }
 }
 
 /// A full ledger accepts only pure deletions and retries whose results are cached.
 #[test]
-fn a_full_ledger_has_room_for_deletes_and_repeated_writes() {
-    let mut log = Log::default();
-    let write = |id, operations| Write::kv(RequestId([id; 16]), operations);
-    let done = write(7, vec![put("key", "value")]);
-    log.write_as(done.id, done.operations().to_vec());
-    let full = log.ledger.footprint_bytes();
-    let has_room = |write: &Write, limit| log.ledger.has_room(write, limit);
+fn full_ledger_accepts_deletes_and_retries() {
+    let mut harness = Harness::default();
+    let write = |id, operations| WriteCommand::kv(RequestId([id; 16]), operations);
+    let applied = write(7, vec![put("key", "value")]);
+    harness.write_with_id(applied.id, applied.operations().to_vec());
+    let full = harness.ledger.footprint_bytes();
+    let fits = |write: &WriteCommand, limit| harness.ledger.has_capacity_for(write, limit);
     let five_bytes = write(8, vec![put("ab", "cde")]);
     assert_eq!(five_bytes.size_bytes(), 5);
-    assert!(has_room(&five_bytes, full + 5) && !has_room(&five_bytes, full + 4));
-    assert!(has_room(&write(9, vec![delete("key"), delete("other")]), full));
-    assert!(!has_room(&write(9, vec![delete("key"), put("a", "b")]), full));
-    assert!(has_room(&done, full), "a repeated write gets its first answer");
+    assert!(fits(&five_bytes, full + 5) && !fits(&five_bytes, full + 4));
+    assert!(fits(&write(9, vec![delete("key"), delete("other")]), full));
+    assert!(!fits(&write(9, vec![delete("key"), put("a", "b")]), full));
+    assert!(fits(&applied, full), "a repeated write gets its first answer");
 }

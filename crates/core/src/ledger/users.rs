@@ -4,9 +4,9 @@
 //! snapshots.
 
 use image_cloud_base::id::{UserId, UserKeyId};
-use image_cloud_base::protocol::ledger::{Caller, RefusedWhy};
+use image_cloud_base::protocol::ledger::{Caller, LedgerError};
 use image_cloud_base::protocol::user::{
-    Admission, Date, InvitationId, SIGNED_WITHIN_MS, Signed, User, UserCommand, UserKeys,
+    Admission, InvitationId, MAX_SIGNATURE_SKEW_MS, SignatureInfo, UnixMillis, User, UserCommand, UserKeys,
 };
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -17,15 +17,15 @@ use super::snapshot_serde;
 const USER_BYTES: u64 = 256;
 
 /// Maximum number of outstanding invitations.
-const INVITATIONS_LIMIT: usize = 10_000;
+const MAX_INVITATIONS: usize = 10_000;
 
 /// Users and invitations. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredUsers")]
-pub(super) struct Users {
-    users: OrdMap<UserId, Entry>,
+pub(super) struct UserTable {
+    users: OrdMap<UserId, UserRecord>,
     /// Outstanding invitations and their expiry times.
-    invitations: OrdMap<InvitationId, Date>,
+    invitations: OrdMap<InvitationId, UnixMillis>,
     /// Index of users by lowercase name.
     #[serde(skip_serializing)]
     names: OrdMap<String, UserId>,
@@ -33,36 +33,37 @@ pub(super) struct Users {
     name_bytes: u64,
     /// Serialized separately in a snapshot.
     #[serde(skip_serializing)]
-    pub resets: Resets,
+    pub resets: KeyResets,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
 struct StoredUsers {
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
-    users: OrdMap<UserId, Entry>,
+    users: OrdMap<UserId, UserRecord>,
     #[serde(deserialize_with = "snapshot_serde::map::<InvitationId, _, _, _>")]
-    invitations: OrdMap<InvitationId, Date>,
+    invitations: OrdMap<InvitationId, UnixMillis>,
 }
 
-impl From<StoredUsers> for Users {
-    fn from(StoredUsers { users, invitations }: StoredUsers) -> Users {
-        let names = users.iter().map(|(id, entry)| (fold_case(&entry.name), *id)).collect();
-        let name_bytes = users.values().map(|entry| entry.name.len() as u64).sum();
-        Users { users, invitations, names, name_bytes, resets: Resets::default() }
+impl From<StoredUsers> for UserTable {
+    fn from(StoredUsers { users, invitations }: StoredUsers) -> UserTable {
+        let names = users.iter().map(|(id, record)| (fold_case(&record.name), *id)).collect();
+        let name_bytes = users.values().map(|record| record.name.len() as u64).sum();
+        UserTable { users, invitations, names, name_bytes, resets: KeyResets::default() }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+#[serde(rename = "Entry")]
+struct UserRecord {
     name: String,
     keys: UserKeys,
     key: UserKeyId,
     is_expelled: bool,
 }
 
-impl Entry {
-    fn to_user(&self, id: UserId, resets: &Resets) -> User {
+impl UserRecord {
+    fn to_user(&self, id: UserId, resets: &KeyResets) -> User {
         let reset = resets.0.get(&id).and_then(|reset| reset.done);
         User { id, name: self.name.clone(), keys: self.keys, is_expelled: self.is_expelled, reset }
     }
@@ -70,14 +71,16 @@ impl Entry {
 
 /// Pending and completed key resets, authorized by an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resets(#[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")] OrdMap<UserId, Reset>);
+#[serde(rename = "Resets")]
+pub struct KeyResets(#[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")] OrdMap<UserId, KeyReset>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Reset {
+#[serde(rename = "Reset")]
+struct KeyReset {
     /// Deadline for registering the name with new keys.
-    until: Date,
+    until: UnixMillis,
     /// When the keys were last reset.
-    done: Option<Date>,
+    done: Option<UnixMillis>,
 }
 
 fn fold_case(name: &str) -> String {
@@ -85,24 +88,29 @@ fn fold_case(name: &str) -> String {
 }
 
 /// Rejects a signature whose timestamp is too far from the entry's.
-fn check_time(signed: Signed, entry_date: Date) -> Result<(), RefusedWhy> {
-    let is_near = signed.at.0.abs_diff(entry_date.0) <= SIGNED_WITHIN_MS;
-    if is_near { Ok(()) } else { Err(RefusedWhy::NotOfThisTime { now_unix_ms: entry_date.0 }) }
+fn check_signature_time(signed: SignatureInfo, entry_timestamp: UnixMillis) -> Result<(), LedgerError> {
+    let is_within_window = signed.at.0.abs_diff(entry_timestamp.0) <= MAX_SIGNATURE_SKEW_MS;
+    if is_within_window { Ok(()) } else { Err(LedgerError::NotOfThisTime { now_unix_ms: entry_timestamp.0 }) }
 }
 
-impl Users {
+impl UserTable {
     /// Checks that the signature is recent and uses the current keys of a user who is not expelled, and returns that
     /// user. The node that received the request has already verified the signature itself.
-    pub fn check(&self, caller: Caller, signed: Signed, entry_date: Date) -> Result<UserId, RefusedWhy> {
-        let Caller::User(user) = caller else { return Err(RefusedWhy::UnknownCaller) };
-        let entry = self.users.get(&user).ok_or(RefusedWhy::UnknownCaller)?;
-        if entry.is_expelled {
-            return Err(RefusedWhy::UserExpelled);
+    pub fn authenticate(
+        &self,
+        caller: Caller,
+        signed: SignatureInfo,
+        entry_timestamp: UnixMillis,
+    ) -> Result<UserId, LedgerError> {
+        let Caller::User(user) = caller else { return Err(LedgerError::UnknownCaller) };
+        let record = self.users.get(&user).ok_or(LedgerError::UnknownCaller)?;
+        if record.is_expelled {
+            return Err(LedgerError::UserExpelled);
         }
-        if entry.key != signed.key {
-            return Err(RefusedWhy::KeyReplaced);
+        if record.key != signed.key {
+            return Err(LedgerError::KeyReplaced);
         }
-        check_time(signed, entry_date)?;
+        check_signature_time(signed, entry_timestamp)?;
         Ok(user)
     }
 
@@ -110,50 +118,50 @@ impl Users {
     pub fn apply(
         &mut self,
         caller: Caller,
-        signed: Option<Signed>,
+        signed: Option<SignatureInfo>,
         command: &UserCommand,
-        entry_date: Date,
-    ) -> Result<(), RefusedWhy> {
+        entry_timestamp: UnixMillis,
+    ) -> Result<(), LedgerError> {
         match command {
             UserCommand::Register { name, keys, admission } => {
                 let signed = signed.filter(|signed| signed.key == keys.id() && caller == Caller::User(keys.user()));
-                check_time(signed.ok_or(RefusedWhy::KeyReplaced)?, entry_date)?;
-                self.register(name, *keys, *admission, entry_date)
+                check_signature_time(signed.ok_or(LedgerError::KeyReplaced)?, entry_timestamp)?;
+                self.register(name, *keys, *admission, entry_timestamp)
             }
-            UserCommand::Rotate { to } => {
-                let user = self.check(caller, signed.ok_or(RefusedWhy::KeyReplaced)?, entry_date)?;
-                if let Some(entry) = self.users.get_mut(&user) {
-                    (entry.keys, entry.key) = (*to, to.id());
+            UserCommand::Rotate { to: new_keys } => {
+                let user = self.authenticate(caller, signed.ok_or(LedgerError::KeyReplaced)?, entry_timestamp)?;
+                if let Some(record) = self.users.get_mut(&user) {
+                    (record.keys, record.key) = (*new_keys, new_keys.id());
                 }
                 Ok(())
             }
             // The remaining commands require an administrator. The node that received the request has checked the admin
             // token.
-            _ if caller != Caller::Administrator => Err(RefusedWhy::NotAnAdministrator),
+            _ if caller != Caller::Administrator => Err(LedgerError::NotAnAdministrator),
             UserCommand::Invite { invitation, until } => {
                 self.invitations = self
                     .invitations
                     .iter()
-                    .filter(|(_, until)| **until > entry_date)
+                    .filter(|(_, until)| **until > entry_timestamp)
                     .map(|(id, until)| (*id, *until))
                     .collect();
-                if self.invitations.len() >= INVITATIONS_LIMIT {
-                    return Err(RefusedWhy::TooManyInvitations);
+                if self.invitations.len() >= MAX_INVITATIONS {
+                    return Err(LedgerError::TooManyInvitations);
                 }
                 self.invitations.insert(*invitation, *until);
                 Ok(())
             }
             UserCommand::Expel { user } => {
-                self.users.get_mut(user).ok_or(RefusedWhy::NoSuchUser)?.is_expelled = true;
+                self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?.is_expelled = true;
                 Ok(())
             }
             UserCommand::Reset { user, until } => {
-                let entry = self.users.get(user).ok_or(RefusedWhy::NoSuchUser)?;
-                if entry.is_expelled {
-                    return Err(RefusedWhy::UserExpelled);
+                let record = self.users.get(user).ok_or(LedgerError::NoSuchUser)?;
+                if record.is_expelled {
+                    return Err(LedgerError::UserExpelled);
                 }
-                let done = self.resets.0.get(user).and_then(|reset| reset.done);
-                self.resets.0.insert(*user, Reset { until: *until, done });
+                let last_reset = self.resets.0.get(user).and_then(|reset| reset.done);
+                self.resets.0.insert(*user, KeyReset { until: *until, done: last_reset });
                 Ok(())
             }
         }
@@ -164,27 +172,29 @@ impl Users {
         name: &str,
         keys: UserKeys,
         admission: Admission,
-        entry_date: Date,
-    ) -> Result<(), RefusedWhy> {
+        entry_timestamp: UnixMillis,
+    ) -> Result<(), LedgerError> {
         let (user, folded) = (keys.user(), fold_case(name));
-        let (known, owner) = (self.users.get(&user), self.names.get(&folded));
-        if known.is_some_and(|entry| !entry.is_expelled) && owner == Some(&user) {
+        let (existing, owner) = (self.users.get(&user), self.names.get(&folded));
+        if existing.is_some_and(|record| !record.is_expelled) && owner == Some(&user) {
             return Ok(());
         }
         let owner = owner.copied();
         // On a retry, the name already has these keys.
-        if owner.and_then(|owner| self.users.get(&owner)).is_some_and(|entry| entry.key == keys.id()) {
+        if owner.and_then(|owner| self.users.get(&owner)).is_some_and(|record| record.key == keys.id()) {
             return Ok(());
         }
         // Check the invitation first, so that uninvited callers cannot probe for names.
         if let Admission::Invited(invitation) = admission
-            && !self.is_invited(invitation, entry_date)
+            && !self.is_invited(invitation, entry_timestamp)
         {
-            return Err(RefusedWhy::NotInvited);
+            return Err(LedgerError::NotInvited);
         }
-        match (known, owner) {
-            (Some(_), _) => return Err(RefusedWhy::KeysTaken),
-            (None, Some(owner)) if !self.may_have_new_keys(owner, entry_date) => return Err(RefusedWhy::NameTaken),
+        match (existing, owner) {
+            (Some(_), _) => return Err(LedgerError::KeysTaken),
+            (None, Some(owner)) if !self.is_key_reset_allowed(owner, entry_timestamp) => {
+                return Err(LedgerError::NameTaken);
+            }
             _ => {}
         }
         if let Admission::Invited(invitation) = admission {
@@ -192,38 +202,38 @@ impl Users {
         }
         if let Some(owner) = owner {
             // The user keeps their ID and all rights.
-            if let Some(entry) = self.users.get_mut(&owner) {
-                (entry.keys, entry.key) = (keys, keys.id());
+            if let Some(record) = self.users.get_mut(&owner) {
+                (record.keys, record.key) = (keys, keys.id());
             }
-            self.resets.0.insert(owner, Reset { until: Date(0), done: Some(entry_date) });
+            self.resets.0.insert(owner, KeyReset { until: UnixMillis(0), done: Some(entry_timestamp) });
             return Ok(());
         }
         self.name_bytes += name.len() as u64;
         self.names.insert(folded, user);
-        self.users.insert(user, Entry { name: name.to_owned(), keys, key: keys.id(), is_expelled: false });
+        self.users.insert(user, UserRecord { name: name.to_owned(), keys, key: keys.id(), is_expelled: false });
         Ok(())
     }
 
     /// Whether an administrator has allowed this user to register with new keys.
-    pub fn may_have_new_keys(&self, user: UserId, entry_date: Date) -> bool {
-        self.resets.0.get(&user).is_some_and(|reset| reset.until > entry_date)
+    pub fn is_key_reset_allowed(&self, user: UserId, entry_timestamp: UnixMillis) -> bool {
+        self.resets.0.get(&user).is_some_and(|reset| reset.until > entry_timestamp)
     }
 
     /// Whether the invitation is unused and has not expired.
-    pub fn is_invited(&self, invitation: InvitationId, entry_date: Date) -> bool {
-        self.invitations.get(&invitation).is_some_and(|until| *until > entry_date)
+    pub fn is_invited(&self, invitation: InvitationId, entry_timestamp: UnixMillis) -> bool {
+        self.invitations.get(&invitation).is_some_and(|until| *until > entry_timestamp)
     }
 
     /// Whether this user can be granted rights to images.
-    pub fn may_have_rights(&self, user: UserId) -> bool {
-        self.users.get(&user).is_some_and(|entry| !entry.is_expelled)
+    pub fn can_hold_rights(&self, user: UserId) -> bool {
+        self.users.get(&user).is_some_and(|record| !record.is_expelled)
     }
 
     pub fn get(&self, user: UserId) -> Option<User> {
-        self.users.get(&user).map(|entry| entry.to_user(user, &self.resets))
+        self.users.get(&user).map(|record| record.to_user(user, &self.resets))
     }
 
-    pub fn named(&self, name: &str) -> Option<User> {
+    pub fn find_by_name(&self, name: &str) -> Option<User> {
         self.get(*self.names.get(&fold_case(name))?)
     }
 
@@ -231,7 +241,7 @@ impl Users {
     pub fn list(&self, after: Option<UserId>, limit: usize) -> Vec<User> {
         use std::ops::Bound::{Excluded, Unbounded};
         let range = self.users.range((after.map_or(Unbounded, Excluded), Unbounded));
-        range.take(limit).map(|(id, entry)| entry.to_user(*id, &self.resets)).collect()
+        range.take(limit).map(|(id, record)| record.to_user(*id, &self.resets)).collect()
     }
 
     pub fn len(&self) -> usize {

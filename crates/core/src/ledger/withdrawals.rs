@@ -6,7 +6,7 @@
 //! withdrawals in its own log.
 
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
@@ -21,47 +21,47 @@ const MAX_ENTRIES: usize = 20_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredWithdrawals")]
 pub struct Withdrawals {
-    dates: OrdMap<FileHash, Date>,
+    dates: OrdMap<FileHash, UnixMillis>,
     #[serde(skip_serializing)]
-    by_date: OrdSet<(Date, FileHash)>,
+    by_date: OrdSet<(UnixMillis, FileHash)>,
 }
 
 #[derive(Deserialize)]
 struct StoredWithdrawals {
     #[serde(deserialize_with = "snapshot_serde::map::<FileHash, _, _, _>")]
-    dates: OrdMap<FileHash, Date>,
+    dates: OrdMap<FileHash, UnixMillis>,
 }
 
 impl From<StoredWithdrawals> for Withdrawals {
     fn from(StoredWithdrawals { dates }: StoredWithdrawals) -> Withdrawals {
-        let by_date = dates.iter().map(|(hash, date)| (*date, *hash)).collect();
+        let by_date = dates.iter().map(|(hash, timestamp)| (*timestamp, *hash)).collect();
         Withdrawals { dates, by_date }
     }
 }
 
 impl Withdrawals {
     /// When the blob was withdrawn.
-    pub fn date_of(&self, hash: FileHash) -> Option<Date> {
+    pub fn withdrawn_at(&self, hash: FileHash) -> Option<UnixMillis> {
         self.dates.get(&hash).copied()
     }
 
-    pub(super) fn insert(&mut self, hash: FileHash, date: Date) {
+    pub(super) fn insert(&mut self, hash: FileHash, timestamp: UnixMillis) {
         self.remove(hash);
-        self.dates.insert(hash, date);
-        self.by_date.insert((date, hash));
-        self.expire(date);
+        self.dates.insert(hash, timestamp);
+        self.by_date.insert((timestamp, hash));
+        self.expire(timestamp);
     }
 
     pub(super) fn remove(&mut self, hash: FileHash) {
-        if let Some(date) = self.dates.remove(&hash) {
-            self.by_date.remove(&(date, hash));
+        if let Some(timestamp) = self.dates.remove(&hash) {
+            self.by_date.remove(&(timestamp, hash));
         }
     }
 
     /// Evicts entries that are too old or exceed the size limit.
-    pub(super) fn expire(&mut self, now: Date) {
-        while let Some(&(date, hash)) = self.by_date.get_min()
-            && (self.dates.len() > MAX_ENTRIES || date.0.saturating_add(ENTRY_TTL_MS) <= now.0)
+    pub(super) fn expire(&mut self, now: UnixMillis) {
+        while let Some(&(timestamp, hash)) = self.by_date.get_min()
+            && (self.dates.len() > MAX_ENTRIES || timestamp.0.saturating_add(ENTRY_TTL_MS) <= now.0)
         {
             self.remove(hash);
         }

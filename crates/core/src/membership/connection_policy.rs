@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::frame::{Hello, Purpose, Refusal};
-use image_cloud_base::protocol::status::OldCopy;
+use image_cloud_base::protocol::frame::{ConnectionKind, HandshakeRejection, Hello};
+use image_cloud_base::protocol::status::StaleData;
 use thiserror::Error;
 
 use super::Membership;
@@ -19,14 +19,14 @@ use super::Membership;
 /// The log positions that members have acknowledged to this leader. Acknowledged entries were durable on the member's
 /// disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct AckedPositions {
     /// The term in which this node is leader.
     pub term: Term,
     /// The last entry acknowledged by each member. Empty if this node is not the leader.
     pub logs: BTreeMap<MemberId, LogPosition>,
 }
 
-impl Confirmed {
+impl AckedPositions {
     /// Rejects a member whose log ends before an entry that it acknowledged. Its data is a stale copy that lacks
     /// entries and votes on which quorums relied.
     ///
@@ -34,15 +34,19 @@ impl Confirmed {
     /// handshake, and the member reads its last log position *after* it. A healthy member therefore has everything it
     /// acknowledged, unless a leader of a later term has since truncated its log, in which case the member reports that
     /// later term.
-    pub fn refusal(&self, member: MemberId, term: Term, has: LogPosition) -> Option<Refusal> {
-        let had = *self.logs.get(&member)?;
-        (term <= self.term && has < had).then_some(Refusal::OldCopy { caller: member, has, had })
+    pub fn check_stale_data(&self, member: MemberId, term: Term, actual: LogPosition) -> Option<HandshakeRejection> {
+        let acked = *self.logs.get(&member)?;
+        (term <= self.term && actual < acked).then_some(HandshakeRejection::OldCopy {
+            caller: member,
+            has: actual,
+            had: acked,
+        })
     }
 }
 
 /// The local state used to admit or reject a connection to the peer port.
 #[derive(Clone, Copy, Debug)]
-pub struct Here<'a> {
+pub struct AdmissionContext<'a> {
     /// This node.
     pub me: MemberId,
     /// All configured nodes. Empty for a joining node.
@@ -50,60 +54,63 @@ pub struct Here<'a> {
     /// The locally known membership.
     pub membership: &'a Membership,
     /// The positions acknowledged to this node before the caller's TLS handshake.
-    pub confirmed: &'a Confirmed,
+    pub confirmed: &'a AckedPositions,
     /// Set if this node's own data is stale, in which case it rejects all callers.
-    pub old_copy: Option<OldCopy>,
+    pub old_copy: Option<StaleData>,
 }
 
-impl Here<'_> {
-    /// Returns the reason to reject a caller whose certificate belongs to node `certified`, or `None` to admit it.
-    pub fn refusal(&self, hello: &Hello, certified: NodeId) -> Option<Refusal> {
-        let Here { me, nodes, membership, confirmed, old_copy } = *self;
+impl AdmissionContext<'_> {
+    /// Returns the reason to reject a caller whose certificate belongs to node `certified_node`, or `None` to admit it.
+    pub fn check_handshake(&self, hello: &Hello, certified_node: NodeId) -> Option<HandshakeRejection> {
+        let AdmissionContext { me, nodes, membership, confirmed: acked, old_copy: stale_data } = *self;
         let caller = hello.member;
         let is_configured = nodes.is_empty() || nodes.contains(&caller.node);
-        if caller.node != certified {
-            return Some(Refusal::NotCertified { claimed: caller.node, certified });
+        if caller.node != certified_node {
+            return Some(HandshakeRejection::NotCertified { claimed: caller.node, certified: certified_node });
         }
         // While this node is being replaced, its other incarnation is also a member and may connect.
-        if caller == me || (membership.is_empty() && caller.node == me.node && !is_for_newcomers(hello.purpose)) {
-            return Some(Refusal::SameNode { node: me.node });
+        if caller == me || (membership.is_empty() && caller.node == me.node && !allows_non_members(hello.purpose)) {
+            return Some(HandshakeRejection::SameNode { node: me.node });
         }
         if membership.removed.contains(&caller) {
-            return Some(Refusal::Removed { caller });
+            return Some(HandshakeRejection::Removed { caller });
         }
-        if membership.is_empty() && !is_configured && !is_for_newcomers(hello.purpose) {
-            return Some(Refusal::UnknownNode { here: me.node, caller: caller.node });
+        if membership.is_empty() && !is_configured && !allows_non_members(hello.purpose) {
+            return Some(HandshakeRejection::UnknownNode { here: me.node, caller: caller.node });
         }
         if hello.to != me.node {
-            return Some(Refusal::WrongNode { asked: hello.to, here: me.node });
+            return Some(HandshakeRejection::WrongNode { asked: hello.to, here: me.node });
         }
         if let Some(incarnation) = hello.incarnation.filter(|incarnation| *incarnation != me.incarnation) {
-            return Some(Refusal::AnotherIncarnation { asked: MemberId { node: me.node, incarnation }, here: me });
+            return Some(HandshakeRejection::AnotherIncarnation {
+                asked: MemberId { node: me.node, incarnation },
+                here: me,
+            });
         }
-        if let Some(OldCopy { has, had }) = old_copy {
-            return Some(Refusal::OldCopy { caller: me, has, had });
+        if let Some(StaleData { has: actual, had: acked }) = stale_data {
+            return Some(HandshakeRejection::OldCopy { caller: me, has: actual, had: acked });
         }
-        let is_open =
-            membership.is_empty() || membership.places.contains_key(&caller) || is_for_newcomers(hello.purpose);
-        if !is_open {
-            return Some(Refusal::NotAMember { caller });
+        let is_allowed =
+            membership.is_empty() || membership.places.contains_key(&caller) || allows_non_members(hello.purpose);
+        if !is_allowed {
+            return Some(HandshakeRejection::NotAMember { caller });
         }
-        confirmed.refusal(caller, hello.term, hello.last_log)
+        acked.check_stale_data(caller, hello.term, hello.last_log)
     }
 }
 
 /// Whether an admitted connection must be closed after a membership change.
-pub fn is_shut_out(membership: &Membership, hello: &Hello) -> bool {
+pub fn should_disconnect(membership: &Membership, hello: &Hello) -> bool {
     let caller = hello.member;
     let is_unknown = !membership.is_empty() && !membership.places.contains_key(&caller);
-    membership.removed.contains(&caller) || (is_unknown && !is_for_newcomers(hello.purpose))
+    membership.removed.contains(&caller) || (is_unknown && !allows_non_members(hello.purpose))
 }
 
 /// Whether callers not known as members may connect for this purpose. A lagging or newly joined node learns the
 /// membership through Raft, so it may not know the sender yet. The leader also requests a new node's introduction
 /// before that node is a member.
-const fn is_for_newcomers(purpose: Purpose) -> bool {
-    matches!(purpose, Purpose::Raft(_) | Purpose::Admission)
+const fn allows_non_members(purpose: ConnectionKind) -> bool {
+    matches!(purpose, ConnectionKind::Raft(_) | ConnectionKind::Admission)
 }
 
 /// A caller's membership status as known locally. A lagging node may not know the caller's current incarnation yet.
@@ -121,7 +128,7 @@ pub enum CallerStatus {
 
 /// The type of a Raft request, which determines who may send it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RaftRequestKind {
     /// An append, snapshot chunk, vote or pre-vote from the given leader or candidate.
     By(MemberId),
     /// A leadership transfer from the given leader to the receiver.
@@ -134,7 +141,7 @@ pub enum Kind {
 
 /// The reason why a Raft request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Inadmissible {
+pub enum AdmissionError {
     #[error("the request is in the name of {from}, its connection in the name of {caller}")]
     NotTheCaller { from: MemberId, caller: MemberId },
     /// The request names a leader or candidate other than its sender.
@@ -152,23 +159,37 @@ pub enum Inadmissible {
 ///
 /// An unknown node may still send any request that a quorum could depend on. It may have joined while this node was
 /// down, in which case this node must accept its appends and vote for it, or there may be no quorum.
-pub fn admit(caller: MemberId, from: MemberId, kind: Kind, status: CallerStatus) -> Result<(), Inadmissible> {
+pub fn admit(
+    caller: MemberId,
+    from: MemberId,
+    kind: RaftRequestKind,
+    status: CallerStatus,
+) -> Result<(), AdmissionError> {
     if from != caller {
-        return Err(Inadmissible::NotTheCaller { from, caller });
+        return Err(AdmissionError::NotTheCaller { from, caller });
     }
     match (kind, status) {
-        (Kind::By(of) | Kind::Transfer(of), _) if of != from => Err(Inadmissible::NotItsVote { from, of }),
-        (Kind::By(_) | Kind::Transfer(_) | Kind::Write, CallerStatus::Removed) => Err(Inadmissible::Removed(from.node)),
+        (RaftRequestKind::By(author) | RaftRequestKind::Transfer(author), _) if author != from => {
+            Err(AdmissionError::NotItsVote { from, of: author })
+        }
+        (RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write, CallerStatus::Removed) => {
+            Err(AdmissionError::Removed(from.node))
+        }
         // A transfer target has almost the entire log, so its membership already includes the leader.
-        (Kind::Transfer(_) | Kind::Write, CallerStatus::Unknown) => Err(Inadmissible::Unknown(from.node)),
-        (Kind::By(_) | Kind::Transfer(_) | Kind::Write | Kind::Question, _) => Ok(()),
+        (RaftRequestKind::Transfer(_) | RaftRequestKind::Write, CallerStatus::Unknown) => {
+            Err(AdmissionError::Unknown(from.node))
+        }
+        (
+            RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write | RaftRequestKind::Question,
+            _,
+        ) => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::Incarnation;
-    use image_cloud_base::protocol::frame::Lane;
+    use image_cloud_base::protocol::frame::RaftLane;
 
     use super::*;
 
@@ -181,40 +202,41 @@ mod tests {
     }
 
     /// Node 1 is leader in term 5. Member 2 has acknowledged ten entries, the last one from that term.
-    fn confirmed() -> Confirmed {
-        Confirmed { term: Term(5), logs: [(member(2, 1), log(5, 10))].into() }
+    fn acked_positions() -> AckedPositions {
+        AckedPositions { term: Term(5), logs: [(member(2, 1), log(5, 10))].into() }
     }
 
     #[test]
-    fn a_member_with_less_than_it_has_confirmed_is_refused() {
-        let refusal = |caller, term, has| confirmed().refusal(caller, Term(term), has);
-        let old_copy = |has| Some(Refusal::OldCopy { caller: member(2, 1), has, had: log(5, 10) });
-        assert_eq!(refusal(member(2, 1), 5, log(5, 9)), old_copy(log(5, 9)));
-        assert_eq!(refusal(member(2, 1), 3, log(3, 7)), old_copy(log(3, 7)), "the copy knows an older term only");
-        assert_eq!(refusal(member(2, 1), 4, log(4, 30)), old_copy(log(4, 30)), "entries that were cut off since");
-        assert_eq!(refusal(member(2, 1), 0, log(0, 0)), old_copy(log(0, 0)));
+    fn member_missing_acked_entries_is_rejected() {
+        let check = |caller, term, actual| acked_positions().check_stale_data(caller, Term(term), actual);
+        let stale_error =
+            |actual| Some(HandshakeRejection::OldCopy { caller: member(2, 1), has: actual, had: log(5, 10) });
+        assert_eq!(check(member(2, 1), 5, log(5, 9)), stale_error(log(5, 9)));
+        assert_eq!(check(member(2, 1), 3, log(3, 7)), stale_error(log(3, 7)), "the copy knows an older term only");
+        assert_eq!(check(member(2, 1), 4, log(4, 30)), stale_error(log(4, 30)), "entries that were cut off since");
+        assert_eq!(check(member(2, 1), 0, log(0, 0)), stale_error(log(0, 0)));
     }
 
     /// A false positive would lock out a healthy member, which is worse than missing a stale copy.
     #[test]
-    fn a_healthy_member_is_never_taken_for_an_older_copy() {
-        let refusal = |caller, term, has| confirmed().refusal(caller, Term(term), has);
-        assert_eq!(refusal(member(2, 1), 5, log(5, 10)), None, "it has exactly what it confirmed");
-        assert_eq!(refusal(member(2, 1), 5, log(5, 14)), None, "it has got more since");
-        assert_eq!(refusal(member(2, 1), 6, log(4, 8)), None, "the leader of a later term has cut off the rest");
-        assert_eq!(refusal(member(2, 2), 0, log(0, 0)), None, "another incarnation of the node, with an empty disk");
-        assert_eq!(refusal(member(3, 1), 5, log(5, 2)), None, "it has not confirmed anything yet");
+    fn healthy_member_is_never_flagged_as_stale() {
+        let check = |caller, term, actual| acked_positions().check_stale_data(caller, Term(term), actual);
+        assert_eq!(check(member(2, 1), 5, log(5, 10)), None, "it has exactly what it confirmed");
+        assert_eq!(check(member(2, 1), 5, log(5, 14)), None, "it has got more since");
+        assert_eq!(check(member(2, 1), 6, log(4, 8)), None, "the leader of a later term has cut off the rest");
+        assert_eq!(check(member(2, 2), 0, log(0, 0)), None, "another incarnation of the node, with an empty disk");
+        assert_eq!(check(member(3, 1), 5, log(5, 2)), None, "it has not confirmed anything yet");
         assert_eq!(
-            Confirmed::default().refusal(member(2, 1), Term(0), log(0, 0)),
+            AckedPositions::default().check_stale_data(member(2, 1), Term(0), log(0, 0)),
             None,
             "a node that does not lead has no confirmations"
         );
     }
 
     #[test]
-    fn a_node_with_an_older_copy_is_refused_and_refuses_all_callers() {
+    fn stale_node_is_rejected_and_rejects_all_callers() {
         let (me, caller) = (member(1, 1), member(2, 1));
-        let (membership, nobody) = (Membership::default(), Confirmed::default());
+        let (membership, no_acks) = (Membership::default(), AckedPositions::default());
         let hello = |purpose| Hello {
             member: caller,
             to: me.node,
@@ -223,15 +245,26 @@ mod tests {
             term: Term(5),
             last_log: log(5, 9),
         };
-        for purpose in [Purpose::Heartbeat, Purpose::Control, Purpose::Raft(Lane::Vote), Purpose::Admission] {
-            let here = Here { me, nodes: &[], membership: &membership, confirmed: &confirmed(), old_copy: None };
-            let refused = Refusal::OldCopy { caller, has: log(5, 9), had: log(5, 10) };
-            assert_eq!(here.refusal(&hello(purpose), caller.node), Some(refused), "{purpose}");
+        for purpose in [
+            ConnectionKind::Heartbeat,
+            ConnectionKind::Control,
+            ConnectionKind::Raft(RaftLane::Vote),
+            ConnectionKind::Admission,
+        ] {
+            let context = AdmissionContext {
+                me,
+                nodes: &[],
+                membership: &membership,
+                confirmed: &acked_positions(),
+                old_copy: None,
+            };
+            let expected = HandshakeRejection::OldCopy { caller, has: log(5, 9), had: log(5, 10) };
+            assert_eq!(context.check_handshake(&hello(purpose), caller.node), Some(expected), "{purpose}");
 
-            let old_copy = Some(OldCopy { has: log(1, 2), had: log(1, 3) });
-            let here = Here { confirmed: &nobody, old_copy, ..here };
-            let refused = Refusal::OldCopy { caller: me, has: log(1, 2), had: log(1, 3) };
-            assert_eq!(here.refusal(&hello(purpose), caller.node), Some(refused), "{purpose}");
+            let stale_data = Some(StaleData { has: log(1, 2), had: log(1, 3) });
+            let context = AdmissionContext { confirmed: &no_acks, old_copy: stale_data, ..context };
+            let expected = HandshakeRejection::OldCopy { caller: me, has: log(1, 2), had: log(1, 3) };
+            assert_eq!(context.check_handshake(&hello(purpose), caller.node), Some(expected), "{purpose}");
         }
     }
 
@@ -239,47 +272,55 @@ mod tests {
     #[test]
     fn only_members_may_forward_writes() {
         let caller = member(2, 1);
-        assert_eq!(admit(caller, caller, Kind::Write, CallerStatus::Member), Ok(()));
-        let refused = admit(caller, caller, Kind::Write, CallerStatus::Unknown);
-        assert_eq!(refused, Err(Inadmissible::Unknown(NodeId(2))));
-        assert_eq!(admit(caller, caller, Kind::Write, CallerStatus::Removed), Err(Inadmissible::Removed(NodeId(2))));
+        assert_eq!(admit(caller, caller, RaftRequestKind::Write, CallerStatus::Member), Ok(()));
+        let expected = admit(caller, caller, RaftRequestKind::Write, CallerStatus::Unknown);
+        assert_eq!(expected, Err(AdmissionError::Unknown(NodeId(2))));
+        assert_eq!(
+            admit(caller, caller, RaftRequestKind::Write, CallerStatus::Removed),
+            Err(AdmissionError::Removed(NodeId(2)))
+        );
     }
 
     #[test]
-    fn no_member_may_send_requests_of_another() {
-        let (caller, other, later) = (member(2, 1), member(3, 1), member(2, 2));
+    fn member_cannot_impersonate_another() {
+        let (caller, other, later_incarnation) = (member(2, 1), member(3, 1), member(2, 2));
         for status in [CallerStatus::Member, CallerStatus::Removed, CallerStatus::Unknown] {
-            for from in [other, later] {
-                for kind in [Kind::By(from), Kind::By(caller), Kind::Transfer(from), Kind::Question] {
-                    let refused = Err(Inadmissible::NotTheCaller { from, caller });
-                    assert_eq!(admit(caller, from, kind, status), refused, "{kind:?} {status:?}");
+            for from in [other, later_incarnation] {
+                for kind in [
+                    RaftRequestKind::By(from),
+                    RaftRequestKind::By(caller),
+                    RaftRequestKind::Transfer(from),
+                    RaftRequestKind::Question,
+                ] {
+                    let expected = Err(AdmissionError::NotTheCaller { from, caller });
+                    assert_eq!(admit(caller, from, kind, status), expected, "{kind:?} {status:?}");
                 }
             }
-            for of in [other, later] {
-                for kind in [Kind::By(of), Kind::Transfer(of)] {
-                    let refused = Err(Inadmissible::NotItsVote { from: caller, of });
-                    assert_eq!(admit(caller, caller, kind, status), refused, "{kind:?} {status:?}");
+            for author in [other, later_incarnation] {
+                for kind in [RaftRequestKind::By(author), RaftRequestKind::Transfer(author)] {
+                    let expected = Err(AdmissionError::NotItsVote { from: caller, of: author });
+                    assert_eq!(admit(caller, caller, kind, status), expected, "{kind:?} {status:?}");
                 }
             }
         }
     }
 
     #[test]
-    fn unknown_and_removed_callers_may_send_only_some_requests() {
+    fn unknown_and_removed_callers_are_restricted() {
         let from = member(2, 1);
-        let removed = Err(Inadmissible::Removed(from.node));
-        let table = [
-            (Kind::By(from), CallerStatus::Member, Ok(())),
-            (Kind::By(from), CallerStatus::Unknown, Ok(())),
-            (Kind::By(from), CallerStatus::Removed, removed),
-            (Kind::Transfer(from), CallerStatus::Member, Ok(())),
-            (Kind::Transfer(from), CallerStatus::Unknown, Err(Inadmissible::Unknown(from.node))),
-            (Kind::Transfer(from), CallerStatus::Removed, removed),
-            (Kind::Question, CallerStatus::Member, Ok(())),
-            (Kind::Question, CallerStatus::Unknown, Ok(())),
-            (Kind::Question, CallerStatus::Removed, Ok(())),
+        let removed = Err(AdmissionError::Removed(from.node));
+        let cases = [
+            (RaftRequestKind::By(from), CallerStatus::Member, Ok(())),
+            (RaftRequestKind::By(from), CallerStatus::Unknown, Ok(())),
+            (RaftRequestKind::By(from), CallerStatus::Removed, removed),
+            (RaftRequestKind::Transfer(from), CallerStatus::Member, Ok(())),
+            (RaftRequestKind::Transfer(from), CallerStatus::Unknown, Err(AdmissionError::Unknown(from.node))),
+            (RaftRequestKind::Transfer(from), CallerStatus::Removed, removed),
+            (RaftRequestKind::Question, CallerStatus::Member, Ok(())),
+            (RaftRequestKind::Question, CallerStatus::Unknown, Ok(())),
+            (RaftRequestKind::Question, CallerStatus::Removed, Ok(())),
         ];
-        for (kind, status, expected) in table {
+        for (kind, status, expected) in cases {
             assert_eq!(admit(from, from, kind, status), expected, "{kind:?} {status:?}");
         }
     }

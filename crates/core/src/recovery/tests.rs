@@ -2,50 +2,50 @@ use image_cloud_base::id::Term;
 
 use super::*;
 
-const ME: NodeId = NodeId(2);
+const LOCAL: NodeId = NodeId(2);
 const LEADER: NodeId = NodeId(1);
-const OTHER: NodeId = NodeId(3);
+const PEER: NodeId = NodeId(3);
 /// The sync response timeout: twice the delay after which the node tries another peer.
-const LIMIT: Duration = Duration::from_millis(400);
+const SYNC_TIMEOUT: Duration = Duration::from_millis(400);
 
 fn settings() -> Settings {
-    Settings { answer_limit: LIMIT / 2, ..Settings::new(ME) }
+    Settings { answer_limit: SYNC_TIMEOUT / 2, ..Settings::new(LOCAL) }
 }
 
-fn at(milliseconds: u64) -> Moment {
-    Moment::from_millis(milliseconds)
+fn at(milliseconds: u64) -> MonotonicTime {
+    MonotonicTime::from_millis(milliseconds)
 }
 
 fn leadership(node: NodeId) -> Option<Leadership> {
     Some(Leadership { term: Term(3), node })
 }
 
-fn answer(node: NodeId, commit: u64) -> StateSyncResponse {
+fn sync_response(node: NodeId, commit: u64) -> StateSyncResponse {
     StateSyncResponse { node, active: true, coordinator: leadership(LEADER), placements: Vec::new(), commit }
 }
 
-fn recovering() -> Recovery {
+fn recovering_node() -> Recovery {
     let mut recovery = Recovery::new(settings(), at(0));
     let effects = recovery.step(at(0), Input::Coordinator(leadership(LEADER)));
-    assert_eq!(effects, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: LIMIT }]);
+    assert_eq!(effects, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
     recovery
 }
 
-fn changed(from: NodeState, to: NodeState, why: &str) -> Effect {
-    Effect::StateChanged { from, to, why: why.into() }
+fn state_change(from: NodeState, to: NodeState, reason: &str) -> Effect {
+    Effect::StateChanged { from, to, why: reason.into() }
 }
 
 #[test]
-fn a_node_is_active_only_when_synced_caught_up_and_warm() {
-    let mut recovery = recovering();
-    let adopted = recovery.step(at(10), Input::Synced(answer(LEADER, 7)));
-    assert_eq!(adopted, [Effect::Adopt(answer(LEADER, 7))]);
+fn node_is_active_after_sync_catch_up_and_warm_up() {
+    let mut recovery = recovering_node();
+    let effects = recovery.step(at(10), Input::Synced(sync_response(LEADER, 7)));
+    assert_eq!(effects, [Effect::Adopt(sync_response(LEADER, 7))]);
     assert_eq!(recovery.step(at(60), Input::Applied { applied: 6, own_term: false }), []);
     assert_eq!(recovery.state(), NodeState::Recovering);
     assert_eq!(
         recovery.step(at(61), Input::Applied { applied: 7, own_term: false }),
         [
-            changed(NodeState::Recovering, NodeState::Active, "in sync with node 1"),
+            state_change(NodeState::Recovering, NodeState::Active, "in sync with node 1"),
             Effect::Recovered { from: Some(LEADER), entries: 7, took: Duration::from_millis(61) },
         ]
     );
@@ -54,94 +54,103 @@ fn a_node_is_active_only_when_synced_caught_up_and_warm() {
 /// Without a `StateSync` response, the node accepts no jobs, even if it knows the coordinator and has applied many
 /// entries.
 #[test]
-fn a_node_without_an_answer_stays_recovering() {
-    let mut recovery = recovering();
+fn node_stays_recovering_without_sync_response() {
+    let mut recovery = recovering_node();
     recovery.step(at(1), Input::Applied { applied: 1000, own_term: false });
     for milliseconds in (5..60_000).step_by(5) {
         for effect in recovery.step(at(milliseconds), Input::Tick) {
-            assert_eq!(effect, Effect::AskStateSync { peer: LEADER, applied: 1000, limit: LIMIT });
+            assert_eq!(effect, Effect::AskStateSync { peer: LEADER, applied: 1000, limit: SYNC_TIMEOUT });
         }
         assert_eq!(recovery.state(), NodeState::Recovering);
     }
 }
 
 #[test]
-fn if_the_coordinator_is_silent_an_active_peer_is_asked() {
-    let mut recovery = recovering();
-    recovery.step(at(1), Input::ActivePeers(BTreeSet::from([OTHER])));
+fn sync_falls_back_to_active_peer() {
+    let mut recovery = recovering_node();
+    recovery.step(at(1), Input::ActivePeers(BTreeSet::from([PEER])));
     assert_eq!(recovery.step(at(199), Input::Tick), []);
-    assert_eq!(recovery.step(at(200), Input::Tick), [Effect::AskStateSync { peer: OTHER, applied: 0, limit: LIMIT }]);
+    assert_eq!(
+        recovery.step(at(200), Input::Tick),
+        [Effect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
+    );
     // The coordinator's response is too late, because the node has since queried the other peer.
-    assert_eq!(recovery.step(at(201), Input::Synced(answer(LEADER, 0))), []);
-    assert_eq!(recovery.step(at(400), Input::Tick), [Effect::AskStateSync { peer: LEADER, applied: 0, limit: LIMIT }]);
+    assert_eq!(recovery.step(at(201), Input::Synced(sync_response(LEADER, 0))), []);
+    assert_eq!(
+        recovery.step(at(400), Input::Tick),
+        [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]
+    );
 }
 
 #[test]
-fn an_answer_of_a_node_that_is_not_active_does_not_count() {
-    let mut recovery = recovering();
-    recovery.step(at(1), Input::ActivePeers(BTreeSet::from([OTHER])));
-    let useless = StateSyncResponse { active: false, ..answer(LEADER, 0) };
-    assert_eq!(recovery.step(at(2), Input::Synced(useless)), []);
+fn response_from_inactive_node_is_ignored() {
+    let mut recovery = recovering_node();
+    recovery.step(at(1), Input::ActivePeers(BTreeSet::from([PEER])));
+    let inactive_response = StateSyncResponse { active: false, ..sync_response(LEADER, 0) };
+    assert_eq!(recovery.step(at(2), Input::Synced(inactive_response)), []);
     assert_eq!(recovery.step(at(21), Input::Tick), [], "it does not ask in a tight loop");
-    assert_eq!(recovery.step(at(22), Input::Tick), [Effect::AskStateSync { peer: OTHER, applied: 0, limit: LIMIT }]);
+    assert_eq!(
+        recovery.step(at(22), Input::Tick),
+        [Effect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
+    );
 }
 
 #[test]
-fn a_new_coordinator_is_active_with_the_first_entry_of_its_term() {
+fn new_coordinator_is_active_after_first_entry_of_term() {
     let mut recovery = Recovery::new(settings(), at(0));
-    assert_eq!(recovery.step(at(1), Input::Coordinator(leadership(ME))), []);
+    assert_eq!(recovery.step(at(1), Input::Coordinator(leadership(LOCAL))), []);
     assert_eq!(recovery.step(at(2), Input::Applied { applied: 4, own_term: false }), []);
     assert_eq!(
         recovery.step(at(3), Input::Applied { applied: 5, own_term: true }),
         [
-            changed(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"),
-            Effect::Recovered { from: Some(ME), entries: 5, took: Duration::from_millis(3) },
+            state_change(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"),
+            Effect::Recovered { from: Some(LOCAL), entries: 5, took: Duration::from_millis(3) },
         ]
     );
 }
 
 #[test]
-fn after_two_seconds_without_a_coordinator_a_node_takes_jobs_and_syncs_later() {
+fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
     let mut recovery = Recovery::new(settings(), at(0));
     assert_eq!(recovery.step(at(1995), Input::Tick), []);
-    let why = "no coordinator for 2 s: takes jobs, will sync when one is confirmed";
-    assert_eq!(recovery.step(at(2000), Input::Tick), [changed(NodeState::Recovering, NodeState::Active, why)]);
+    let reason = "no coordinator for 2 s: takes jobs, will sync when one is confirmed";
+    assert_eq!(recovery.step(at(2000), Input::Tick), [state_change(NodeState::Recovering, NodeState::Active, reason)]);
     assert_eq!(recovery.state_for_elections(), NodeState::Recovering, "elections see that it is not in sync");
 
-    let asked = recovery.step(at(5000), Input::Coordinator(leadership(LEADER)));
-    assert_eq!(asked, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: LIMIT }]);
-    let effects = recovery.step(at(5001), Input::Synced(answer(LEADER, 0)));
+    let effects = recovery.step(at(5000), Input::Coordinator(leadership(LEADER)));
+    assert_eq!(effects, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
+    let effects = recovery.step(at(5001), Input::Synced(sync_response(LEADER, 0)));
     assert_eq!(effects[1], Effect::Recovered { from: Some(LEADER), entries: 0, took: Duration::from_millis(5001) });
     assert_eq!(recovery.state_for_elections(), NodeState::Active);
 }
 
 #[test]
-fn a_node_that_is_kept_out_of_the_cluster_takes_no_jobs() {
-    let mut node = Recovery::new(Settings::new(ME), at(0));
+fn excluded_node_accepts_no_jobs() {
+    let mut node = Recovery::new(Settings::new(LOCAL), at(0));
     node.step(at(2_000), Input::Tick);
     assert_eq!(node.state(), NodeState::Active, "nobody leads: it takes jobs");
-    let kept_out = changed(NodeState::Active, NodeState::Recovering, "it keeps out of the cluster");
-    assert_eq!(node.step(at(2_100), Input::Outsider(true)), [kept_out]);
+    let excluded = state_change(NodeState::Active, NodeState::Recovering, "it keeps out of the cluster");
+    assert_eq!(node.step(at(2_100), Input::Outsider(true)), [excluded]);
     assert_eq!(node.step(at(9_000), Input::Tick), []);
 }
 
 #[test]
-fn a_recovery_after_a_failure_counts_the_missed_entries() {
-    let mut recovery = recovering();
+fn recovery_counts_missed_entries() {
+    let mut recovery = recovering_node();
     recovery.step(at(1), Input::Applied { applied: 3, own_term: false });
-    recovery.step(at(60), Input::Synced(answer(LEADER, 3)));
+    recovery.step(at(60), Input::Synced(sync_response(LEADER, 3)));
     assert_eq!(recovery.state(), NodeState::Active);
-    let failed = recovery.step(at(100), Input::Failed { why: "told to".into() });
-    assert_eq!(failed, [changed(NodeState::Active, NodeState::Failed, "told to")]);
-    assert_eq!(recovery.step(at(150), Input::Synced(answer(LEADER, 3))), [], "a Failed node hears nothing");
+    let effects = recovery.step(at(100), Input::Failed { why: "told to".into() });
+    assert_eq!(effects, [state_change(NodeState::Active, NodeState::Failed, "told to")]);
+    assert_eq!(recovery.step(at(150), Input::Synced(sync_response(LEADER, 3))), [], "a Failed node hears nothing");
     assert_eq!(
         recovery.step(at(1100), Input::FailureOver),
         [
-            changed(NodeState::Failed, NodeState::Recovering, "the failure is over"),
-            Effect::AskStateSync { peer: LEADER, applied: 3, limit: LIMIT },
+            state_change(NodeState::Failed, NodeState::Recovering, "the failure is over"),
+            Effect::AskStateSync { peer: LEADER, applied: 3, limit: SYNC_TIMEOUT },
         ]
     );
-    recovery.step(at(1110), Input::Synced(answer(LEADER, 9)));
+    recovery.step(at(1110), Input::Synced(sync_response(LEADER, 9)));
     let effects = recovery.step(at(1200), Input::Applied { applied: 9, own_term: false });
     assert_eq!(effects[1], Effect::Recovered { from: Some(LEADER), entries: 6, took: Duration::from_millis(100) });
 }
@@ -149,45 +158,45 @@ fn a_recovery_after_a_failure_counts_the_missed_entries() {
 /// A single node has no peer to query, and in a larger cluster another node may have been elected during the failure.
 /// Either way, the node must confirm its leadership.
 #[test]
-fn a_node_that_believes_to_lead_after_a_failure_must_prove_it() {
+fn leader_must_reconfirm_leadership_after_failure() {
     let mut recovery = Recovery::new(settings(), at(0));
-    recovery.step(at(1), Input::Coordinator(leadership(ME)));
+    recovery.step(at(1), Input::Coordinator(leadership(LOCAL)));
     recovery.step(at(2), Input::Applied { applied: 2, own_term: true });
     recovery.step(at(100), Input::Failed { why: "told to".into() });
-    let over = recovery.step(at(1100), Input::FailureOver);
-    assert_eq!(over, [changed(NodeState::Failed, NodeState::Recovering, "the failure is over")]);
+    let effects = recovery.step(at(1100), Input::FailureOver);
+    assert_eq!(effects, [state_change(NodeState::Failed, NodeState::Recovering, "the failure is over")]);
     assert_eq!(recovery.step(at(1299), Input::Tick), []);
     assert_eq!(recovery.step(at(1300), Input::Tick), [Effect::ProveLeadership]);
     assert_eq!(recovery.state(), NodeState::Recovering);
 
-    let mut replaced = recovery.clone();
+    let mut deposed = recovery.clone();
     let effects = recovery.step(at(1301), Input::Applied { applied: 3, own_term: true });
-    assert_eq!(effects[0], changed(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"));
+    assert_eq!(effects[0], state_change(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"));
 
-    let effects = replaced.step(at(1301), Input::Coordinator(leadership(LEADER)));
+    let effects = deposed.step(at(1301), Input::Coordinator(leadership(LEADER)));
     assert_eq!(
         effects,
-        [Effect::AskStateSync { peer: LEADER, applied: 2, limit: LIMIT }],
+        [Effect::AskStateSync { peer: LEADER, applied: 2, limit: SYNC_TIMEOUT }],
         "it asks its successor at once"
     );
 }
 
 /// A stopping node never accepts jobs again and ignores simulated failures.
 #[test]
-fn a_stopping_node_stays_stopping() {
-    let mut recovery = recovering();
-    recovery.step(at(10), Input::Synced(answer(LEADER, 0)));
+fn stopping_state_is_final() {
+    let mut recovery = recovering_node();
+    recovery.step(at(10), Input::Synced(sync_response(LEADER, 0)));
     recovery.step(at(60), Input::Tick);
     assert_eq!(recovery.state(), NodeState::Active);
     let stop = || Input::Stop { why: "told to stop".into() };
-    assert_eq!(recovery.step(at(70), stop()), [changed(NodeState::Active, NodeState::Stopping, "told to stop")]);
+    assert_eq!(recovery.step(at(70), stop()), [state_change(NodeState::Active, NodeState::Stopping, "told to stop")]);
     assert_eq!(recovery.step(at(71), stop()), []);
     assert_eq!(recovery.step(at(72), Input::Failed { why: "dice".into() }), []);
     recovery.step(at(73), Input::Coordinator(None));
     recovery.step(at(60_000), Input::Tick);
     assert_eq!((recovery.state(), recovery.state_for_elections()), (NodeState::Stopping, NodeState::Stopping));
 
-    let mut failed = recovering();
+    let mut failed = recovering_node();
     failed.step(at(10), Input::Failed { why: "dice".into() });
     assert_eq!(failed.step(at(20), stop()), []);
     assert_eq!(failed.state(), NodeState::Failed);

@@ -3,23 +3,23 @@ use std::sync::Mutex;
 use actix::Actor;
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_client::{PlacedBy, Work};
+use image_cloud_client::{JobSpec, PlacedBy};
 
 use super::*;
 use crate::request_plan::WorkMix;
-use crate::verifier::{self, Checker};
+use crate::verifier::{self, ResponseChecker};
 
-/// Echoes each request's image after `answer_time`. With `corrupts_third`, flips one bit in the third response.
+/// Echoes each request's image after `latency`. With `corrupts_third`, flips one bit in the third response.
 #[derive(Default)]
 struct FakeService {
-    answer_time: Duration,
+    latency: Duration,
     seen: Mutex<Vec<RequestId>>,
     corrupts_third: bool,
 }
 
 impl Service for FakeService {
-    async fn run(&self, job: Job) -> Result<Answer, Refused> {
-        tokio::time::sleep(self.answer_time).await;
+    async fn run(&self, job: Job) -> Result<JobOutput, RequestError> {
+        tokio::time::sleep(self.latency).await;
         let number = {
             let mut seen = self.seen.lock().unwrap();
             seen.push(job.id);
@@ -32,43 +32,43 @@ impl Service for FakeService {
         let attempt = Attempt {
             node: Some(NodeId(1)),
             placed_by: PlacedBy::Coordinator,
-            took: self.answer_time,
+            took: self.latency,
             announce: Duration::ZERO,
             failure: None,
         };
-        Ok(Answer {
+        Ok(JobOutput {
             image: image.into(),
             node: NodeId(1),
-            job_time: self.answer_time,
+            job_time: self.latency,
             repeated: false,
             attempts: vec![attempt],
         })
     }
 }
 
-struct SameBytes;
+struct SameBytesChecker;
 
-impl Checker for SameBytes {
-    fn check(&self, _: &Work, picture: &Picture, answer: &[u8]) -> Result<(), String> {
-        verifier::same_bytes(answer, &picture.bytes)
+impl ResponseChecker for SameBytesChecker {
+    fn check(&self, _: &JobSpec, image: &InputImage, output: &[u8]) -> Result<(), String> {
+        verifier::compare_bytes(output, &image.bytes)
     }
 }
 
 struct RunResult {
-    records: Vec<Record>,
-    findings: verifier::Findings,
+    records: Vec<RequestRecord>,
+    findings: verifier::VerificationResults,
 }
 
 async fn run(
     fake: Arc<FakeService>,
     clients: u32,
     requests_each: u32,
-    model: Model,
+    model: LoadModel,
     stop: watch::Receiver<bool>,
 ) -> RunResult {
-    let (queue, workers) = verifier::start(Arc::new(SameBytes), 1).unwrap();
-    let (records, mut received) = mpsc::channel(16);
-    let picture = Picture {
+    let (queue, workers) = verifier::spawn_workers(Arc::new(SameBytesChecker), 1).unwrap();
+    let (records, mut receiver) = mpsc::channel(16);
+    let image = InputImage {
         name: "a.png".into(),
         format: "png",
         size: (1, 1),
@@ -76,13 +76,13 @@ async fn run(
         bytes: Bytes::from_static(b"the bytes of a picture"),
     };
     let (mix, labelled) = (WorkMix::Seal, Vec::new());
-    let plan = Plan { seed: 3, run_id: "test".into(), clients, requests_each, mix, pictures: 1, labelled };
-    let load = Arc::new(Load {
+    let plan = LoadPlan { seed: 3, run_id: "test".into(), clients, requests_each, mix, pictures: 1, labelled };
+    let load = Arc::new(LoadContext {
         service: fake,
         plan,
-        pictures: vec![picture],
+        pictures: vec![image],
         model,
-        verify: Verify::All,
+        verify: VerifyMode::All,
         queue,
         counters: Arc::default(),
         stop,
@@ -90,30 +90,30 @@ async fn run(
         start: now(),
         share: None,
     });
-    let collecting = tokio::spawn(async move {
-        let mut all = Vec::new();
-        while let Some(record) = received.recv().await {
-            all.push(record);
+    let collector = tokio::spawn(async move {
+        let mut records = Vec::new();
+        while let Some(record) = receiver.recv().await {
+            records.push(record);
         }
-        all
+        records
     });
-    let actors: Vec<_> = (0..clients).map(|number| Client::new(number, load.clone()).start()).collect();
+    let actors: Vec<_> = (0..clients).map(|number| LoadClient::new(number, load.clone()).start()).collect();
     futures::future::join_all(actors.iter().map(|actor| actor.send(SendAll))).await;
     drop((actors, load));
-    let records = collecting.await.unwrap();
+    let records = collector.await.unwrap();
     let findings = tokio::task::spawn_blocking(|| workers.finish()).await.unwrap();
     RunResult { records, findings }
 }
 
-fn never_stopped() -> (watch::Sender<bool>, watch::Receiver<bool>) {
+fn stop_channel() -> (watch::Sender<bool>, watch::Receiver<bool>) {
     watch::channel(false)
 }
 
 #[actix::test]
-async fn every_client_sends_all_its_requests_once_and_a_wrong_answer_is_found() {
+async fn each_request_is_sent_once_and_corruption_is_detected() {
     let fake = Arc::new(FakeService { corrupts_third: true, ..FakeService::default() });
-    let (_sender, stop) = never_stopped();
-    let result = run(fake.clone(), 4, 5, Model::Closed, stop).await;
+    let (_sender, stop) = stop_channel();
+    let result = run(fake.clone(), 4, 5, LoadModel::Closed, stop).await;
     let mut indices: Vec<u64> = result.records.iter().map(|record| record.index).collect();
     indices.sort_unstable();
     assert_eq!(indices, (0..20).collect::<Vec<_>>());
@@ -127,10 +127,10 @@ async fn every_client_sends_all_its_requests_once_and_a_wrong_answer_is_found() 
 }
 
 #[actix::test]
-async fn a_client_of_the_closed_model_has_one_request_in_flight() {
-    let (_sender, stop) = never_stopped();
-    let fake = Arc::new(FakeService { answer_time: Duration::from_millis(5), ..FakeService::default() });
-    let mut result = run(fake, 1, 6, Model::Closed, stop).await;
+async fn closed_loop_client_has_one_request_in_flight() {
+    let (_sender, stop) = stop_channel();
+    let fake = Arc::new(FakeService { latency: Duration::from_millis(5), ..FakeService::default() });
+    let mut result = run(fake, 1, 6, LoadModel::Closed, stop).await;
     result.records.sort_by_key(|record| record.index);
     for pair in result.records.windows(2) {
         assert!(pair[1].sent >= pair[0].finished, "{pair:?}");
@@ -139,12 +139,12 @@ async fn a_client_of_the_closed_model_has_one_request_in_flight() {
 }
 
 #[actix::test]
-async fn latency_in_the_open_model_includes_the_wait_for_a_slow_cluster() {
+async fn open_loop_latency_includes_queueing_delay() {
     // With 8 requests in flight at 50 ms each, one client sends at most 160 req/s, against a target of 1,000 req/s. The
     // 40th request is due at 39 ms but cannot be sent until four rounds of 50 ms have completed.
-    let (_sender, stop) = never_stopped();
-    let fake = Arc::new(FakeService { answer_time: Duration::from_millis(50), ..FakeService::default() });
-    let mut result = run(fake, 1, 40, Model::Open { rate: 1000.0 }, stop).await;
+    let (_sender, stop) = stop_channel();
+    let fake = Arc::new(FakeService { latency: Duration::from_millis(50), ..FakeService::default() });
+    let mut result = run(fake, 1, 40, LoadModel::Open { rate: 1000.0 }, stop).await;
     result.records.sort_by_key(|record| record.index);
     let last = &result.records[39];
     assert_eq!(last.intended.as_millis(), 39);
@@ -154,17 +154,17 @@ async fn latency_in_the_open_model_includes_the_wait_for_a_slow_cluster() {
 }
 
 #[actix::test]
-async fn a_stop_ends_the_run_and_keeps_the_records_so_far() {
-    let (sender, stop) = never_stopped();
-    let fake = Arc::new(FakeService { answer_time: Duration::from_millis(2), ..FakeService::default() });
-    let counting = fake.clone();
+async fn stop_ends_run_and_keeps_records() {
+    let (sender, stop) = stop_channel();
+    let fake = Arc::new(FakeService { latency: Duration::from_millis(2), ..FakeService::default() });
+    let service = fake.clone();
     let stopper = tokio::spawn(async move {
-        while counting.seen.lock().unwrap().len() < 10 {
+        while service.seen.lock().unwrap().len() < 10 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         sender.send(true).unwrap();
     });
-    let result = run(fake, 2, 100_000, Model::Closed, stop).await;
+    let result = run(fake, 2, 100_000, LoadModel::Closed, stop).await;
     stopper.await.unwrap();
     assert!((8..1000).contains(&result.records.len()), "{} records", result.records.len());
 }

@@ -35,7 +35,7 @@ impl Lesson {
     }
 
     /// Returns the guarantee that the lesson tests.
-    pub const fn promise(self) -> &'static str {
+    pub const fn guarantee(self) -> &'static str {
         match self {
             Lesson::Election => "a failed coordinator is replaced, never by two",
             Lesson::Log => "all nodes know what one is told, in one order",
@@ -47,40 +47,40 @@ impl Lesson {
 }
 
 /// Selects the message-by-message election walkthrough, which needs no cluster.
-const INSIDE: &str = "inside";
+const INSIDE_KEYWORD: &str = "inside";
 
 /// The lessons selected by one argument: one lesson by name or number, all of them for `all`, or none for `inside`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chosen(Vec<Lesson>);
+pub struct LessonSelection(Vec<Lesson>);
 
-impl FromStr for Chosen {
+impl FromStr for LessonSelection {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Self, String> {
         let word = word.to_lowercase();
         if word == "all" {
-            return Ok(Chosen(Lesson::ALL.into()));
+            return Ok(LessonSelection(Lesson::ALL.into()));
         }
-        if word == INSIDE {
-            return Ok(Chosen(Vec::new()));
+        if word == INSIDE_KEYWORD {
+            return Ok(LessonSelection(Vec::new()));
         }
         let by_number = word.parse().ok().and_then(|number: usize| Lesson::ALL.get(number.checked_sub(1)?));
-        let found = by_number.or_else(|| Lesson::ALL.iter().find(|lesson| lesson.name() == word));
-        found.map(|lesson| Chosen(vec![*lesson])).ok_or_else(|| {
+        let matched = by_number.or_else(|| Lesson::ALL.iter().find(|lesson| lesson.name() == word));
+        matched.map(|lesson| LessonSelection(vec![*lesson])).ok_or_else(|| {
             let names = Lesson::ALL.map(Lesson::name).join(", ");
-            format!("there is no such lesson: choose {names}, all or {INSIDE}")
+            format!("there is no such lesson: choose {names}, all or {INSIDE_KEYWORD}")
         })
     }
 }
 
 /// Returns whether the election walkthrough was selected.
-pub fn wants_inside(chosen: &[Chosen]) -> bool {
-    chosen.iter().any(|chosen| chosen.0.is_empty())
+pub fn wants_inside(selection: &[LessonSelection]) -> bool {
+    selection.iter().any(|selection| selection.0.is_empty())
 }
 
 /// Returns the selected lessons in argument order.
-pub fn lessons(chosen: &[Chosen]) -> Vec<Lesson> {
-    chosen.iter().flat_map(|chosen| chosen.0.clone()).collect()
+pub fn selected_lessons(selection: &[LessonSelection]) -> Vec<Lesson> {
+    selection.iter().flat_map(|selection| selection.0.clone()).collect()
 }
 
 #[cfg(test)]
@@ -88,13 +88,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lesson_is_chosen_by_name_or_number() {
-        let chosen =
-            |line: &str| line.split(' ').map(str::parse).collect::<Result<Vec<_>, _>>().map(|all| lessons(&all));
-        assert_eq!(chosen("crash 1"), Ok(vec![Lesson::Crash, Lesson::Election]));
-        assert_eq!(chosen("ALL"), Ok(Lesson::ALL.into()));
-        for wrong in ["0", "6", "-1", "crsh", ""] {
-            assert!(chosen(wrong).unwrap_err().contains("election, log"), "{wrong}");
+    fn lesson_is_selected_by_name_or_number() {
+        let parse = |line: &str| {
+            line.split(' ')
+                .map(str::parse)
+                .collect::<Result<Vec<_>, _>>()
+                .map(|selections| selected_lessons(&selections))
+        };
+        assert_eq!(parse("crash 1"), Ok(vec![Lesson::Crash, Lesson::Election]));
+        assert_eq!(parse("ALL"), Ok(Lesson::ALL.into()));
+        for invalid in ["0", "6", "-1", "crsh", ""] {
+            assert!(parse(invalid).unwrap_err().contains("election, log"), "{invalid}");
         }
     }
 }

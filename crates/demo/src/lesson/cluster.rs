@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use image_cloud_base::config::FailureNumbers;
+use image_cloud_base::config::FailureConfig;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{Event, EventKind};
 use image_cloud_base::protocol::kv::StateHash;
@@ -13,159 +13,169 @@ use image_cloud_base::time::now;
 use image_cloud_client::observe::{LogRow, LogTable, Observer};
 use image_cloud_client::{ClientSettings, Cluster};
 
-use crate::cluster::{ClusterError, ClusterPlan, Echo, OwnCluster};
-use crate::replica_check::until_equal;
+use crate::cluster::{ClusterError, ClusterPlan, Echo, LocalCluster};
+use crate::replica_check::wait_for_convergence;
 
 /// Five nodes keep a quorum when two are killed or partitioned.
-const NODES: u16 = 5;
+const NODE_COUNT: u16 = 5;
 const SEED: u64 = 1;
 /// Timeout for conditions that normally take under a second, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one node's status; a failed node never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of log entries that a lesson inspects.
-const LOG_ENTRIES: usize = 20;
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const MAX_LOG_ENTRIES: usize = 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running cluster for one lesson. Dropping it stops the nodes.
-pub struct Class {
+pub struct LessonCluster {
     /// The node processes.
-    pub own: OwnCluster,
+    pub local: LocalCluster,
     /// Client for these nodes.
     pub cluster: Cluster,
     /// Client with a short status timeout, so that an unresponsive node does not stall polling.
     status_client: Cluster,
     /// The coordinator at the start of the lesson.
-    pub first: Leadership,
+    pub initial_leader: Leadership,
 }
 
-impl Class {
+impl LessonCluster {
     /// Starts the nodes and waits until they are ready.
-    pub async fn open(run_id: &str, logs: &Path) -> Result<Class> {
+    pub async fn start(run_id: &str, logs: &Path) -> Result<LessonCluster> {
         let plan = ClusterPlan {
-            nodes: NODES,
+            nodes: NODE_COUNT,
             workers: 1,
-            failures: FailureNumbers { random: false, ..FailureNumbers::default() },
+            failures: FailureConfig { random: false, ..FailureConfig::default() },
             seed: SEED,
             run_id: run_id.to_owned(),
             logs: logs.to_owned(),
             echo: Echo::Off,
         };
-        let mut own = OwnCluster::start(&plan)?;
-        let settings = own.client_settings(SEED);
+        let mut local = LocalCluster::start(&plan)?;
+        let settings = local.client_settings(SEED);
         let status_client = Cluster::new(ClientSettings { query_timeout: STATUS_TIMEOUT, ..settings.clone() })?;
         let cluster = Cluster::new(settings)?;
-        let first = agreed(&status_client, &all(), None).await;
+        let initial_leader = wait_for_coordinator(&status_client, &all_nodes(), None).await;
         // Report an exited node first: it is more informative than a timeout.
-        own.check()?;
-        Ok(Class { own, cluster, status_client, first: first.map_err(|why| ClusterError::NotReady(why.to_string()))? })
+        local.check()?;
+        Ok(LessonCluster {
+            local,
+            cluster,
+            status_client,
+            initial_leader: initial_leader.map_err(|error| ClusterError::NotReady(error.to_string()))?,
+        })
     }
 
-    /// Waits until all `nodes` are Active and agree on a coordinator whose term is later than that of `before`.
+    /// Waits until all `nodes` are Active and agree on a coordinator whose term is later than that of `previous`.
     ///
     /// # Errors
     /// Fails on timeout, reporting each node's status.
-    pub async fn agreed(&self, nodes: &[NodeId], before: Option<Leadership>) -> Result<Leadership> {
-        agreed(&self.status_client, nodes, before).await
+    pub async fn wait_for_coordinator(&self, nodes: &[NodeId], previous: Option<Leadership>) -> Result<Leadership> {
+        wait_for_coordinator(&self.status_client, nodes, previous).await
     }
 
     /// Waits until all `nodes` respond and `find` returns `Some` for their statuses.
     ///
     /// # Errors
     /// Fails on timeout, reporting each node's status.
-    pub async fn until<T>(&self, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
-        until(&self.status_client, nodes, find).await
+    pub async fn wait_until<T>(&self, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
+        wait_until(&self.status_client, nodes, find).await
     }
 
     /// Waits until all nodes have applied the same entries, compares their state hashes and returns a summary sentence.
     ///
     /// # Errors
     /// Fails if the hashes differ or the nodes do not converge in time.
-    pub async fn equal(&self) -> Result<String> {
-        let StateHash { commit, hash } = until_equal(&self.cluster).await?;
-        Ok(format!("All {NODES} nodes have {commit} entries and the hash {}…", &hash[..16]))
+    pub async fn verify_replicas(&self) -> Result<String> {
+        let StateHash { commit, hash } = wait_for_convergence(&self.cluster).await?;
+        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the hash {}…", &hash[..16]))
     }
 
     /// Returns all events retained by the nodes, in time order.
     pub async fn events(&self) -> Vec<Event> {
-        Observer::new(self.status_client.clone()).look().await.events
+        Observer::new(self.status_client.clone()).poll().await.events
     }
 
     /// Returns the last log entries and the nodes that have each one.
-    pub async fn log(&self) -> Vec<LogRow> {
-        let ends: Vec<_> =
-            self.status_client.log_ends(LOG_ENTRIES, false).await.into_iter().filter_map(|(_, end)| end.ok()).collect();
-        LogTable::of(&ends, LOG_ENTRIES).entries
+    pub async fn log_rows(&self) -> Vec<LogRow> {
+        let tails: Vec<_> = self
+            .status_client
+            .log_tails(MAX_LOG_ENTRIES, false)
+            .await
+            .into_iter()
+            .filter_map(|(_, tail)| tail.ok())
+            .collect();
+        LogTable::from_tails(&tails, MAX_LOG_ENTRIES).entries
     }
 
     /// Waits until restarted nodes have caught up. Returns one line per recovery.
     ///
     /// # Errors
     /// Fails on timeout.
-    pub async fn caught_up(&self, nodes: &[NodeId]) -> Result<Vec<String>> {
-        self.agreed(&all(), None).await?;
+    pub async fn wait_for_catch_up(&self, nodes: &[NodeId]) -> Result<Vec<String>> {
+        self.wait_for_coordinator(&all_nodes(), None).await?;
         let events = self.events().await;
         let recovered = events.iter().filter(|event| matches!(event.what, EventKind::Recovered { .. }));
-        let of_nodes = recovered.filter(|event| nodes.contains(&event.node));
-        Ok(of_nodes.map(|event| format!("node {} {}", event.node, event.what)).collect())
+        let relevant = recovered.filter(|event| nodes.contains(&event.node));
+        Ok(relevant.map(|event| format!("node {} {}", event.node, event.what)).collect())
     }
 
     /// Kills two followers, so that one more failure breaks quorum.
     pub fn sabotage(&mut self) -> Result<()> {
-        for node in others(&[self.first.node]).into_iter().rev().take(2) {
-            self.own.kill(node)?;
+        for node in nodes_except(&[self.initial_leader.node]).into_iter().rev().take(2) {
+            self.local.kill(node)?;
         }
         Ok(())
     }
 }
 
-async fn agreed(cluster: &Cluster, nodes: &[NodeId], before: Option<Leadership>) -> Result<Leadership> {
+async fn wait_for_coordinator(cluster: &Cluster, nodes: &[NodeId], previous: Option<Leadership>) -> Result<Leadership> {
     let agreed_coordinator = |statuses: &[NodeStatus]| {
-        let named = statuses.first()?.coordinator?;
-        let names_it = |status: &NodeStatus| status.state == NodeState::Active && status.coordinator == Some(named);
-        (named.is_later_than(before) && statuses.iter().all(names_it)).then_some(named)
+        let coordinator = statuses.first()?.coordinator?;
+        let agrees = |status: &NodeStatus| status.state == NodeState::Active && status.coordinator == Some(coordinator);
+        (coordinator.is_later_than(previous) && statuses.iter().all(agrees)).then_some(coordinator)
     };
-    until(cluster, nodes, agreed_coordinator).await
+    wait_until(cluster, nodes, agreed_coordinator).await
 }
 
-async fn until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
-    let deadline = now() + PATIENCE;
+async fn wait_until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
+    let deadline = now() + WAIT_TIMEOUT;
     loop {
         let reports = cluster.status().await;
         let mut statuses: Vec<NodeStatus> = reports.into_iter().filter_map(|report| report.result.ok()).collect();
         statuses.retain(|status| nodes.contains(&status.node));
         if statuses.len() == nodes.len()
-            && let Some(found) = find(&statuses)
+            && let Some(value) = find(&statuses)
         {
-            return Ok(found);
+            return Ok(value);
         }
-        let words: Vec<String> = nodes.iter().map(|node| describe(*node, &statuses)).collect();
-        ensure!(now() < deadline, "after {} s {}", PATIENCE.as_secs(), words.join(", "));
-        tokio::time::sleep(LOOK_EVERY).await;
+        let descriptions: Vec<String> = nodes.iter().map(|node| describe_status(*node, &statuses)).collect();
+        ensure!(now() < deadline, "after {} s {}", WAIT_TIMEOUT.as_secs(), descriptions.join(", "));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Describes which coordinator a node reports.
-fn describe(node: NodeId, statuses: &[NodeStatus]) -> String {
+fn describe_status(node: NodeId, statuses: &[NodeStatus]) -> String {
     match statuses.iter().find(|status| status.node == node) {
         None => format!("node {node} does not answer"),
-        Some(NodeStatus { coordinator: Some(Leadership { node: named, term }), .. }) => {
-            format!("node {node} names node {named} in term {term}")
+        Some(NodeStatus { coordinator: Some(Leadership { node: coordinator, term }), .. }) => {
+            format!("node {node} names node {coordinator} in term {term}")
         }
         Some(_) => format!("node {node} names nobody"),
     }
 }
 
-pub fn all() -> Vec<NodeId> {
-    others(&[])
+pub fn all_nodes() -> Vec<NodeId> {
+    nodes_except(&[])
 }
 
 /// Returns all nodes except `nodes`.
-pub fn others(nodes: &[NodeId]) -> Vec<NodeId> {
-    (1..=NODES).map(NodeId).filter(|node| !nodes.contains(node)).collect()
+pub fn nodes_except(nodes: &[NodeId]) -> Vec<NodeId> {
+    (1..=NODE_COUNT).map(NodeId).filter(|node| !nodes.contains(node)).collect()
 }
 
 /// Formats nodes as a command-line argument, e.g. `1,2,3`.
-pub fn as_argument(nodes: &[NodeId]) -> String {
+pub fn format_node_list(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }

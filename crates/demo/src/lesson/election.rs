@@ -10,28 +10,28 @@ use image_cloud_base::protocol::event::EventKind;
 use image_cloud_base::protocol::state_sync::FailCommand;
 use image_cloud_base::protocol::status::Leadership;
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::units::format::listed;
+use image_cloud_base::units::format::format_list;
 use image_cloud_client::FailTarget;
 
-use super::cluster::{Class, all, others};
-use super::transcript::{Notes, Step};
+use super::cluster::{LessonCluster, all_nodes, nodes_except};
+use super::transcript::{LessonNotes, LessonStep};
 
 /// Use the maximum duration because learners may read slowly. The next step ends the failure early.
-const FAILURE: Duration = FailCommand::LONGEST;
+const FAILURE_DURATION: Duration = FailCommand::MAX_DURATION;
 /// Attempts to fetch an election record, which is replicated through the log shortly after the new coordinator is
 /// known.
-const ATTEMPTS: u32 = 100;
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const MAX_ATTEMPTS: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-pub async fn give(class: &mut Class, notes: &mut Notes) -> Result<()> {
-    let first = the_first_coordinator(class, notes).await?;
-    let second = the_coordinator_fails(class, notes, first).await?;
-    the_failed_node_comes_back(class, notes, first.node, second).await?;
-    one_in_each_term(class, notes).await
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+    let first = show_initial_coordinator(lab, notes).await?;
+    let second = fail_coordinator(lab, notes, first).await?;
+    recover_failed_node(lab, notes, first.node, second).await?;
+    verify_one_coordinator_per_term(lab, notes).await
 }
 
-async fn the_first_coordinator(class: &Class, notes: &mut Notes) -> Result<Leadership> {
-    notes.begin(Step {
+async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<Leadership> {
+    notes.start_step(LessonStep {
         title: "Who leads, and why",
         done: "The nodes have just started, and elected a coordinator. First they compared how busy they are. The least busy one stands \
                for election (in plain Raft, chance decides who does); of equals, the one with the lowest number. It leads once a majority has voted for it. With each election a \
@@ -39,30 +39,30 @@ async fn the_first_coordinator(class: &Class, notes: &mut Notes) -> Result<Leade
             .to_owned(),
         watch_for: "all nodes name the same coordinator and the same term",
         by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
-    let first = class.agreed(&all(), None).await?;
-    explain(class, notes, first).await?;
-    notes.kept(format!("Nodes {} name node {} in term {}.", listed(all()), first.node, first.term));
+    let first = lab.wait_for_coordinator(&all_nodes(), None).await?;
+    explain_election(lab, notes, first).await?;
+    notes.pass(format!("Nodes {} name node {} in term {}.", format_list(all_nodes()), first.node, first.term));
     Ok(first)
 }
 
 /// Adds the `client explain-election` output for `leadership` to the notes.
-async fn explain(class: &Class, notes: &mut Notes, leadership: Leadership) -> Result<()> {
-    for _ in 0..ATTEMPTS {
-        let elections = class.cluster.elections().await?;
-        if let Some(found) = elections.into_iter().find(|result| result.coordinator == leadership) {
-            found.to_string().lines().for_each(|line| notes.saw(line));
+async fn explain_election(lab: &LessonCluster, notes: &mut LessonNotes, leadership: Leadership) -> Result<()> {
+    for _ in 0..MAX_ATTEMPTS {
+        let elections = lab.cluster.elections().await?;
+        if let Some(election) = elections.into_iter().find(|result| result.coordinator == leadership) {
+            election.to_string().lines().for_each(|line| notes.observe(line));
             return Ok(());
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     bail!("no node remembers the election of term {}", leadership.term)
 }
 
-async fn the_coordinator_fails(class: &Class, notes: &mut Notes, first: Leadership) -> Result<Leadership> {
-    notes.begin(Step {
+async fn fail_coordinator(lab: &LessonCluster, notes: &mut LessonNotes, first: Leadership) -> Result<Leadership> {
+    notes.start_step(LessonStep {
         title: "The coordinator fails",
         done: format!(
             "Node {} is told to ignore everybody, as if it hung. The others no longer get its heartbeats, short messages that only say that \
@@ -72,38 +72,43 @@ async fn the_coordinator_fails(class: &Class, notes: &mut Notes, first: Leadersh
         ),
         watch_for: "the others name another coordinator, in a later term",
         by_hand: vec!["client fail coordinator --for 5s".to_owned(), "sleep 1; client explain-election".to_owned()],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
     let failed_at = unix_millis();
-    class.cluster.fail(FailTarget::Node(first.node), FAILURE).await?;
-    let others_left = others(&[first.node]);
-    let second = class.agreed(&others_left, Some(first)).await?;
-    explain(class, notes, second).await?;
+    lab.cluster.fail(FailTarget::Node(first.node), FAILURE_DURATION).await?;
+    let survivors = nodes_except(&[first.node]);
+    let second = lab.wait_for_coordinator(&survivors, Some(first)).await?;
+    explain_election(lab, notes, second).await?;
     // Use the winner's own event timestamp, since an external observer sees the election later.
-    let events = class.events().await;
-    let won = events.iter().find(|event| matches!(&event.what, EventKind::Elected(won) if won.coordinator == second));
-    if let Some(won) = won {
-        notes.saw(format!("elected {} ms after node {} failed", won.at_unix_ms.saturating_sub(failed_at), first.node));
+    let events = lab.events().await;
+    let elected =
+        events.iter().find(|event| matches!(&event.what, EventKind::Elected(elected) if elected.coordinator == second));
+    if let Some(elected) = elected {
+        notes.observe(format!(
+            "elected {} ms after node {} failed",
+            elected.at_unix_ms.saturating_sub(failed_at),
+            first.node
+        ));
     }
-    notes.kept(format!(
+    notes.pass(format!(
         "Node {} led in term {}. Now nodes {} name node {} in term {}.",
         first.node,
         first.term,
-        listed(&others_left),
+        format_list(&survivors),
         second.node,
         second.term
     ));
     Ok(second)
 }
 
-async fn the_failed_node_comes_back(
-    class: &Class,
-    notes: &mut Notes,
+async fn recover_failed_node(
+    lab: &LessonCluster,
+    notes: &mut LessonNotes,
     failed: NodeId,
     second: Leadership,
 ) -> Result<()> {
-    notes.begin(Step {
+    notes.start_step(LessonStep {
         title: "The failed node comes back",
         done: format!(
             "Node {failed} listens again. It last knew itself as the coordinator, but the others are in a later term by now, and the later term \
@@ -111,29 +116,29 @@ async fn the_failed_node_comes_back(
         ),
         watch_for: "it names the same coordinator as the others",
         by_hand: vec!["client status".to_owned()],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
-    class.own.inputs().end_failure(failed)?;
-    let leads = class.agreed(&all(), None).await?;
-    ensure!(leads >= second, "node {} leads in term {}, which is over", leads.node, leads.term);
-    notes.kept(format!("Node {failed}, too, names node {} in term {}.", leads.node, leads.term));
+    lab.local.inputs().end_failure(failed)?;
+    let current = lab.wait_for_coordinator(&all_nodes(), None).await?;
+    ensure!(current >= second, "node {} leads in term {}, which is over", current.node, current.term);
+    notes.pass(format!("Node {failed}, too, names node {} in term {}.", current.node, current.term));
     Ok(())
 }
 
-async fn one_in_each_term(class: &Class, notes: &mut Notes) -> Result<()> {
-    notes.begin(Step {
+async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+    notes.start_step(LessonStep {
         title: "Never two in one term",
         done: "Each node has one vote in a term. Two majorities of the same five nodes always have a node in common, and that one cannot have \
                voted for both. So a term has one coordinator or none. All nodes are asked whom they have known since they started."
             .to_owned(),
         watch_for: "no term has two coordinators",
         by_hand: vec!["client events".to_owned()],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
     let mut terms: BTreeMap<Term, BTreeSet<NodeId>> = BTreeMap::new();
-    for event in class.events().await {
+    for event in lab.events().await {
         if let EventKind::Elected(ElectionResult { coordinator, .. }) | EventKind::CoordinatorKnown { coordinator } =
             event.what
         {
@@ -141,9 +146,9 @@ async fn one_in_each_term(class: &Class, notes: &mut Notes) -> Result<()> {
         }
     }
     for (term, nodes) in &terms {
-        notes.saw(format!("term {term}: node {}", listed(nodes)));
+        notes.observe(format!("term {term}: node {}", format_list(nodes)));
     }
     ensure!(terms.values().all(|nodes| nodes.len() == 1), "two nodes led in one term");
-    notes.kept(format!("{} terms, and one coordinator in each.", terms.len()));
+    notes.pass(format!("{} terms, and one coordinator in each.", terms.len()));
     Ok(())
 }

@@ -10,38 +10,38 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::sharing::Registration;
 use image_cloud_base::protocol::status::Leadership;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::listed;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::{self, Sharing, ViewAnswer};
+use image_cloud_base::units::format::format_list;
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::{self, ShareOptions, ViewOutcome};
 use image_cloud_client::{SealedFile, Signer};
 use image_cloud_image::Limits;
 
-use super::cluster::{Class, others};
-use super::kv::{Revisions, get, missing, put, write};
-use super::transcript::{Notes, Step};
+use super::cluster::{LessonCluster, nodes_except};
+use super::kv::{Revisions, find_missing, get, put, write};
+use super::transcript::{LessonNotes, LessonStep};
 
 const PREFIX: &str = "letter/";
 const VIEWS: u64 = 2;
 
 /// The data written by the lesson so far.
-struct Stored {
-    letters: Revisions,
-    picture: SealedFile,
+struct LessonData {
+    revisions: Revisions,
+    sealed: SealedFile,
     original: Bytes,
     bob: Arc<Signer>,
 }
 
-pub async fn give(class: &mut Class, notes: &mut Notes) -> Result<()> {
-    let first = class.first;
-    let mut stored = store(class, notes).await?;
-    let second = the_coordinator_is_shut_down(class, notes, &[], first, &mut stored).await?;
-    the_coordinator_is_shut_down(class, notes, &[first.node], second, &mut stored).await?;
-    no_view_is_left(class, notes, &stored).await?;
-    the_old_coordinators_come_back(class, notes, &[first.node, second.node], &stored).await
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+    let first = lab.initial_leader;
+    let mut data = store_initial_data(lab, notes).await?;
+    let second = shut_down_coordinator(lab, notes, &[], first, &mut data).await?;
+    shut_down_coordinator(lab, notes, &[first.node], second, &mut data).await?;
+    verify_quota_exhausted(lab, notes, &data).await?;
+    restart_old_coordinators(lab, notes, &[first.node, second.node], &data).await
 }
 
-async fn store(class: &Class, notes: &mut Notes) -> Result<Stored> {
-    notes.begin(Step {
+async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<LessonData> {
+    notes.start_step(LessonStep {
         title: "A letter and a picture",
         done: format!(
             "A letter is stored as a key with its value. Alice locks a picture for bob, who may open it {VIEWS} times. How often he did is in \
@@ -54,77 +54,77 @@ async fn store(class: &Class, notes: &mut Notes) -> Result<Stored> {
             "# with any photo of yours as photo.jpg:".to_owned(),
             format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o locked.png"),
         ],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
-    let mut letters = Revisions::new();
-    store_letter(class, notes, &mut letters).await?;
-    let (alice, bob) = (register(class, "alice").await?, register(class, "bob").await?);
-    let original = photo()?;
-    let sharing = Sharing { to: vec![("bob".to_owned(), VIEWS)], ..Sharing::default() };
+    let mut revisions = Revisions::new();
+    write_and_read_key(lab, notes, &mut revisions).await?;
+    let (alice, bob) = (register(lab, "alice").await?, register(lab, "bob").await?);
+    let original = generate_photo()?;
+    let options = ShareOptions { to: vec![("bob".to_owned(), VIEWS)], ..ShareOptions::default() };
     let photo = ("photo.png", original.clone());
-    let answer = sharing::lock(&class.cluster, &alice, photo, &sharing, fresh_id()).await?;
-    let picture = SealedFile::of(answer.image, Limits::default())?;
-    notes.kept(format!("Node {} has locked the picture, and the letter is there.", answer.node));
-    Ok(Stored { letters, picture, original, bob })
+    let response = sharing::seal_on_node(&lab.cluster, &alice, photo, &options, new_request_id()).await?;
+    let sealed = SealedFile::parse(response.image, Limits::default())?;
+    notes.pass(format!("Node {} has locked the picture, and the letter is there.", response.node));
+    Ok(LessonData { revisions, sealed, original, bob })
 }
 
 /// Generates a small image that seals quickly.
-fn photo() -> Result<Bytes> {
+fn generate_photo() -> Result<Bytes> {
     let mut file = Cursor::new(Vec::new());
     RgbImage::from_fn(320, 240, |x, y| Rgb([x as u8, y as u8, 128])).write_to(&mut file, ImageFormat::Png)?;
     Ok(file.into_inner().into())
 }
 
 /// Registers a user with new keys.
-async fn register(class: &Class, name: &str) -> Result<Arc<Signer>> {
-    let signer = Signer::fresh(class.cluster.identity().await?.cluster_id)?;
+async fn register(lab: &LessonCluster, name: &str) -> Result<Arc<Signer>> {
+    let signer = Signer::generate(lab.cluster.identity().await?.cluster_id)?;
     let registration = Registration { name: name.to_owned(), keys: signer.keys(), invitation: None };
-    class.cluster.register(&signer, fresh_id(), &registration).await?;
+    lab.cluster.register(&signer, new_request_id(), &registration).await?;
     Ok(Arc::new(signer))
 }
 
 /// Writes the next key and reads it back.
-async fn store_letter(class: &Class, notes: &mut Notes, letters: &mut Revisions) -> Result<()> {
-    let key = format!("{PREFIX}{}", letters.len() + 1);
-    let began = now();
-    let written = write(&class.cluster, vec![put(&key, "hello")]).await?;
-    let found = get(&class.cluster, &key).await?;
-    ensure!(found == "hello", "{key} is \"{found}\", and \"hello\" was stored");
-    notes.saw(format!("{key} is stored and read in {} ms: {found}", now().since(began).as_millis()));
-    letters.insert(key, written.revision);
+async fn write_and_read_key(lab: &LessonCluster, notes: &mut LessonNotes, revisions: &mut Revisions) -> Result<()> {
+    let key = format!("{PREFIX}{}", revisions.len() + 1);
+    let start = now();
+    let written = write(&lab.cluster, vec![put(&key, "hello")]).await?;
+    let value = get(&lab.cluster, &key).await?;
+    ensure!(value == "hello", "{key} is \"{value}\", and \"hello\" was stored");
+    notes.observe(format!("{key} is stored and read in {} ms: {value}", now().since(start).as_millis()));
+    revisions.insert(key, written.revision);
     Ok(())
 }
 
 /// Requests a view as bob. Returns his remaining views, or the reason for the denial.
-async fn bob_opens(class: &Class, stored: &Stored) -> Result<Result<u64, String>> {
-    let Stored { picture, bob, .. } = stored;
+async fn view_as_bob(lab: &LessonCluster, data: &LessonData) -> Result<Result<u64, String>> {
+    let LessonData { sealed, bob, .. } = data;
     let secrets = std::iter::once(bob.secret());
-    match sharing::ask(&class.cluster, bob, secrets, picture, fresh_id()).await.1? {
-        ViewAnswer::Denied(why) => Ok(Err(why.reason())),
-        ViewAnswer::Released(answer, released) => {
-            ensure!(picture.open(&released)? == stored.original, "what bob opened is not what alice locked");
-            Ok(Ok(answer.right.context("the cluster does not say what is left")?.left))
+    match sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await.1? {
+        ViewOutcome::Denied(denial) => Ok(Err(denial.reason())),
+        ViewOutcome::Released(response, view_key) => {
+            ensure!(sealed.open(&view_key)? == data.original, "what bob opened is not what alice locked");
+            Ok(Ok(response.right.context("the cluster does not say what is left")?.left))
         }
     }
 }
 
-async fn the_coordinator_is_shut_down(
-    class: &mut Class,
-    notes: &mut Notes,
-    gone: &[NodeId],
+async fn shut_down_coordinator(
+    lab: &mut LessonCluster,
+    notes: &mut LessonNotes,
+    stopped: &[NodeId],
     leader: Leadership,
-    stored: &mut Stored,
+    data: &mut LessonData,
 ) -> Result<Leadership> {
-    let number = stored.letters.len() + 1;
-    let left = others(&[gone, &[leader.node]].concat());
-    notes.begin(Step {
-        title: if gone.is_empty() { "The coordinator is shut down" } else { "The next one, too" },
+    let number = data.revisions.len() + 1;
+    let remaining = nodes_except(&[stopped, &[leader.node]].concat());
+    notes.start_step(LessonStep {
+        title: if stopped.is_empty() { "The coordinator is shut down" } else { "The next one, too" },
         done: format!(
             "Node {} is told to stand by, that is, to live on but to take part in nothing. First it hands over to another node, so nobody has to \
              find out that it is gone. Nodes {} are left.",
             leader.node,
-            listed(&left)
+            format_list(&remaining)
         ),
         watch_for: "another node leads, a letter is stored and read, and bob opens the picture",
         by_hand: vec![
@@ -132,65 +132,69 @@ async fn the_coordinator_is_shut_down(
             format!("client set letter/{number} hello; client get letter/{number}"),
             format!("client view locked.png --user bob -o bob-{}.jpg", number - 1),
         ],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
-    class.cluster.shut_down(leader.node).await?;
-    store_letter(class, notes, &mut stored.letters).await?;
-    match bob_opens(class, stored).await? {
-        Ok(views) => notes.saw(format!("bob has opened the picture, and has {views} of {VIEWS} views left")),
-        Err(why) => bail!("bob is denied: {why}"),
+    lab.cluster.shut_down(leader.node).await?;
+    write_and_read_key(lab, notes, &mut data.revisions).await?;
+    match view_as_bob(lab, data).await? {
+        Ok(views) => notes.observe(format!("bob has opened the picture, and has {views} of {VIEWS} views left")),
+        Err(denial) => bail!("bob is denied: {denial}"),
     }
-    let next = class.agreed(&left, Some(leader)).await?;
-    notes.kept(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
+    let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
+    notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
     Ok(next)
 }
 
-async fn no_view_is_left(class: &Class, notes: &mut Notes, stored: &Stored) -> Result<()> {
-    notes.begin(Step {
+async fn verify_quota_exhausted(lab: &LessonCluster, notes: &mut LessonNotes, data: &LessonData) -> Result<()> {
+    notes.start_step(LessonStep {
         title: "As often as allowed, and no more",
         done: format!(
             "Bob has opened the picture {VIEWS} times, under two coordinators. Both views are in the log, so whoever leads knows of them."
         ),
         watch_for: "bob is denied",
         by_hand: vec!["client view locked.png --user bob -o once-more.jpg".to_owned()],
-        ..Step::default()
+        ..LessonStep::default()
     })
     .await;
-    match bob_opens(class, stored).await? {
+    match view_as_bob(lab, data).await? {
         Ok(_) => bail!("bob has opened it once more"),
-        Err(why) => notes.kept(format!("Bob is denied: {why}.")),
+        Err(denial) => notes.pass(format!("Bob is denied: {denial}.")),
     }
     Ok(())
 }
 
-async fn the_old_coordinators_come_back(
-    class: &mut Class,
-    notes: &mut Notes,
-    gone: &[NodeId],
-    stored: &Stored,
+async fn restart_old_coordinators(
+    lab: &mut LessonCluster,
+    notes: &mut LessonNotes,
+    stopped: &[NodeId],
+    data: &LessonData,
 ) -> Result<()> {
     notes
-        .begin(Step {
+        .start_step(LessonStep {
             title: "Those who went come back",
-            done: format!("Nodes {} take part again, and get what they have missed.", listed(gone)),
+            done: format!("Nodes {} take part again, and get what they have missed.", format_list(stopped)),
             watch_for: "they have every letter, and all nodes have the same hash",
             by_hand: vec![
-                gone.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
+                stopped.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
                 format!("client list {PREFIX}; client hash"),
             ],
-            ..Step::default()
+            ..LessonStep::default()
         })
         .await;
-    for node in gone {
-        class.cluster.restart(*node).await?;
+    for node in stopped {
+        lab.cluster.restart(*node).await?;
     }
-    class.caught_up(gone).await?.into_iter().for_each(|line| notes.saw(line));
-    for node in gone {
-        let lost = missing(&class.cluster.only(*node).await?, PREFIX, &stored.letters).await?;
-        notes.saw(format!("node {node} has {} of {} letters", stored.letters.len() - lost.len(), stored.letters.len()));
+    lab.wait_for_catch_up(stopped).await?.into_iter().for_each(|line| notes.observe(line));
+    for node in stopped {
+        let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, &data.revisions).await?;
+        notes.observe(format!(
+            "node {node} has {} of {} letters",
+            data.revisions.len() - lost.len(),
+            data.revisions.len()
+        ));
         ensure!(lost.is_empty(), "node {node} does not have {}", lost.join(", "));
     }
-    notes.kept(class.equal().await?);
+    notes.pass(lab.verify_replicas().await?);
     Ok(())
 }

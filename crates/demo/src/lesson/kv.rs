@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, Written};
-use image_cloud_client::api::fresh_id;
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, WriteResponse};
+use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientError, Cluster, Consistency};
 
 /// Maps each key to the revision of its last write.
 pub type Revisions = BTreeMap<String, u64>;
 
 /// Page size for listing. No lesson writes this many keys.
-const PAGE: usize = 1000;
+const MAX_LISTED_KEYS: usize = 1000;
 
 /// Applies `operations` as one atomic batch.
 ///
 /// # Errors
 /// See [`Cluster::write`].
-pub async fn write(cluster: &Cluster, operations: Vec<BatchOperation>) -> Result<Written, ClientError> {
-    cluster.write(fresh_id(), &Batch { operations }).await
+pub async fn write(cluster: &Cluster, operations: Vec<BatchOperation>) -> Result<WriteResponse, ClientError> {
+    cluster.write(new_request_id(), &Batch { operations }).await
 }
 
 /// Builds a put operation.
@@ -38,13 +38,13 @@ pub async fn get(cluster: &Cluster, key: &str) -> Result<String> {
 
 /// Lists the keys that start with `prefix`, with their revisions.
 pub async fn list(cluster: &Cluster, prefix: &str) -> Result<Revisions> {
-    let listed = cluster.list_keys(prefix, None, PAGE, Consistency::Linearizable).await?;
-    Ok(listed.items.into_iter().map(|item| (item.key, item.mod_revision)).collect())
+    let page = cluster.list_keys(prefix, None, MAX_LISTED_KEYS, Consistency::Linearizable).await?;
+    Ok(page.items.into_iter().map(|item| (item.key, item.mod_revision)).collect())
 }
 
 /// Returns the acknowledged keys that are missing or have a different revision. All keys must start with `prefix`.
-pub async fn missing(cluster: &Cluster, prefix: &str, acknowledged: &Revisions) -> Result<Vec<String>> {
-    let there = list(cluster, prefix).await?;
-    let is_missing = |(key, revision): &(&String, &u64)| there.get(*key) != Some(*revision);
+pub async fn find_missing(cluster: &Cluster, prefix: &str, acknowledged: &Revisions) -> Result<Vec<String>> {
+    let present = list(cluster, prefix).await?;
+    let is_missing = |(key, revision): &(&String, &u64)| present.get(*key) != Some(*revision);
     Ok(acknowledged.iter().filter(is_missing).map(|(key, _)| key.clone()).collect())
 }

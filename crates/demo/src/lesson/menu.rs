@@ -3,34 +3,34 @@
 use anyhow::Result;
 use tokio::sync::mpsc::{Receiver, channel};
 
-use super::catalog::{self, Chosen};
-use super::{Arguments, give, print, save_inside};
+use super::catalog::{self, LessonSelection};
+use super::{Arguments, print, run_sequence, save_walkthrough};
 use crate::terminal::print;
 
 /// Runs the lessons that the user selects until they quit. Returns whether all lessons passed.
 ///
 /// # Errors
 /// Fails if a lesson's nodes cannot be started.
-pub(super) async fn serve(arguments: &Arguments) -> Result<bool> {
+pub(super) async fn run(arguments: &Arguments) -> Result<bool> {
     let mut lines = read_lines();
-    let mut are_kept = true;
+    let mut all_passed = true;
     print("\n");
-    print::list();
+    print::print_lesson_list();
     loop {
         print("\nWhich lesson? Its number or name, or q to leave: ");
         let Some(line) = lines.recv().await else {
             print("\n");
-            return Ok(are_kept);
+            return Ok(all_passed);
         };
         if matches!(line.trim().to_lowercase().as_str(), "q" | "quit" | "exit") {
-            return Ok(are_kept);
+            return Ok(all_passed);
         }
-        match line.split_whitespace().map(str::parse).collect::<Result<Vec<Chosen>, String>>() {
-            Ok(chosen) if chosen.is_empty() => {}
-            Ok(chosen) if catalog::wants_inside(&chosen) => save_inside(arguments)?,
-            Ok(chosen) => are_kept &= give(&catalog::lessons(&chosen), arguments).await?,
-            Err(why) => {
-                print(&format!("{why}\n"));
+        match line.split_whitespace().map(str::parse).collect::<Result<Vec<LessonSelection>, String>>() {
+            Ok(selection) if selection.is_empty() => {}
+            Ok(selection) if catalog::wants_inside(&selection) => save_walkthrough(arguments)?,
+            Ok(selection) => all_passed &= run_sequence(&catalog::selected_lessons(&selection), arguments).await?,
+            Err(error) => {
+                print(&format!("{error}\n"));
             }
         }
     }

@@ -1,13 +1,13 @@
 //! Lesson state: steps, observations and verdicts. Each update is published to the terminal and the page as it happens.
 
-use image_cloud_client::web::dashboard::lesson_panel::Board;
+use image_cloud_client::web::dashboard::lesson_panel::LessonBoard;
 use serde::Serialize;
 
 use super::catalog::Lesson;
 
 /// One step of a lesson.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Step {
+pub struct LessonStep {
     /// Short title.
     pub title: &'static str,
     /// Description of the experiment and why it should succeed.
@@ -34,85 +34,85 @@ pub enum Verdict {
 
 /// A change to the current step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum StepUpdate {
     /// The step started.
-    Begun,
+    Started,
     /// An observation was added.
-    Seen,
+    Observed,
     /// The verdict was set.
-    Judged,
+    Finished,
 }
 
 /// A lesson's progress so far.
 #[derive(Serialize)]
-pub struct Notes {
+pub struct LessonNotes {
     pub lesson: Lesson,
     /// The guarantee that the lesson tests.
     promise: &'static str,
     /// The steps so far; the last one is current.
-    pub steps: Vec<Step>,
+    pub steps: Vec<LessonStep>,
     #[serde(skip)]
-    tell: fn(&Notes, News),
+    tell: fn(&LessonNotes, StepUpdate),
     #[serde(skip)]
-    board: Option<Board>,
+    board: Option<LessonBoard>,
 }
 
-impl Notes {
-    /// Creates empty notes that call `tell` on each update. With a `board`, the page also shows the lesson and the user
+impl LessonNotes {
+    /// Creates empty notes that call `on_update` on each update. With a `board`, the page also shows the lesson and the user
     /// starts each step there.
-    pub fn new(lesson: Lesson, tell: fn(&Notes, News), board: Option<Board>) -> Notes {
-        Notes { lesson, promise: lesson.promise(), steps: Vec::new(), tell, board }
+    pub fn new(lesson: Lesson, on_update: fn(&LessonNotes, StepUpdate), board: Option<LessonBoard>) -> LessonNotes {
+        LessonNotes { lesson, promise: lesson.guarantee(), steps: Vec::new(), tell: on_update, board }
     }
 
     /// Publishes an update to the terminal and the page.
-    fn publish(&self, news: News) {
-        (self.tell)(self, news);
+    fn publish(&self, update: StepUpdate) {
+        (self.tell)(self, update);
         if let Some(board) = &self.board {
             board.show(self);
         }
     }
 
     /// Announces the next step and, if there is a page, waits for the user to start it.
-    pub async fn begin(&mut self, step: Step) {
+    pub async fn start_step(&mut self, step: LessonStep) {
         self.steps.push(step);
-        self.publish(News::Begun);
-        self.wait("Do it").await;
+        self.publish(StepUpdate::Started);
+        self.wait_for_button("Do it").await;
     }
 
     /// Waits for the user to press the button with this label. Returns immediately if there is no page.
-    pub async fn wait(&self, button: &'static str) {
+    pub async fn wait_for_button(&self, button: &'static str) {
         if let Some(board) = &self.board {
             board.wait(button).await;
         }
     }
 
     /// Adds an observation to the current step.
-    pub fn saw(&mut self, text: impl Into<String>) {
+    pub fn observe(&mut self, text: impl Into<String>) {
         if let Some(step) = self.steps.last_mut() {
             step.seen.push(text.into());
-            self.publish(News::Seen);
+            self.publish(StepUpdate::Observed);
         }
     }
 
     /// Marks the current step as passed.
-    pub fn kept(&mut self, text: impl Into<String>) {
-        self.judge(Verdict::Kept(text.into()));
+    pub fn pass(&mut self, text: impl Into<String>) {
+        self.set_verdict(Verdict::Kept(text.into()));
     }
 
     /// Marks the current step as failed.
-    pub fn broken(&mut self, text: impl Into<String>) {
-        self.judge(Verdict::Broken(text.into()));
+    pub fn fail(&mut self, text: impl Into<String>) {
+        self.set_verdict(Verdict::Broken(text.into()));
     }
 
-    fn judge(&mut self, verdict: Verdict) {
+    fn set_verdict(&mut self, verdict: Verdict) {
         if let Some(step) = self.steps.last_mut() {
             step.verdict = Some(verdict);
-            self.publish(News::Judged);
+            self.publish(StepUpdate::Finished);
         }
     }
 
     /// Returns whether there is at least one step and all steps passed.
-    pub fn is_kept(&self) -> bool {
+    pub fn has_passed(&self) -> bool {
         !self.steps.is_empty() && self.steps.iter().all(|step| matches!(step.verdict, Some(Verdict::Kept(_))))
     }
 }

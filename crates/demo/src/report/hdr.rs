@@ -8,11 +8,11 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-use crate::record::Record;
-use crate::statistics::Distribution;
+use crate::record::RequestRecord;
+use crate::statistics::LatencyDistribution;
 
 /// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
-pub fn hgrm(latencies: &Distribution) -> String {
+pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
     let histogram = latencies.histogram();
     let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
     let mut samples = 0;
@@ -36,10 +36,10 @@ pub fn hgrm(latencies: &Distribution) -> String {
 ///
 /// # Errors
 /// Fails if serialization fails, which should not happen for latency histograms.
-pub fn hlog(records: &[Record], start_unix_ms: u64) -> Result<Vec<u8>, String> {
+pub fn encode_hlog(records: &[RequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
     let mut intervals: BTreeMap<(u64, String), Histogram<u64>> = BTreeMap::new();
     for record in records {
-        let Some(node) = record.answered_by() else { continue };
+        let Some(node) = record.successful_node() else { continue };
         let micros = record.latency().as_micros() as u64;
         let second = record.finished.as_secs();
         for tag in [String::new(), record.kind.name().to_owned(), format!("node{node}")] {
@@ -79,10 +79,13 @@ mod tests {
     use crate::statistics::Statistics;
 
     #[test]
-    fn the_interval_log_reads_back_with_a_line_per_second_and_tag() {
-        let records =
-            [fixture::answered(0, 1, 0, 500), fixture::answered(1, 2, 0, 700), fixture::answered(2, 2, 2000, 2400)];
-        let bytes = hlog(&records, fixture::START_UNIX_MS).unwrap();
+    fn interval_log_round_trips_with_one_line_per_second_and_tag() {
+        let records = [
+            fixture::success_record(0, 1, 0, 500),
+            fixture::success_record(1, 2, 0, 700),
+            fixture::success_record(2, 2, 2000, 2400),
+        ];
+        let bytes = encode_hlog(&records, fixture::START_UNIX_MS).unwrap();
         let lines: Vec<(u64, String, f64)> = IntervalLogIterator::new(&bytes)
             .filter_map(|entry| match entry.unwrap() {
                 LogEntry::Interval(line) => {
@@ -98,9 +101,9 @@ mod tests {
     }
 
     #[test]
-    fn the_spectrum_ends_at_the_maximum_with_all_samples() {
-        let records: Vec<_> = (1..=100).map(|turn| fixture::answered(turn, 1, 0, turn)).collect();
-        let text = hgrm(&Statistics::of(&records).all);
+    fn percentile_distribution_includes_all_samples() {
+        let records: Vec<_> = (1..=100).map(|index| fixture::success_record(index, 1, 0, index)).collect();
+        let text = format_hgrm(&Statistics::from_records(&records).all);
         let last = text.lines().rfind(|line| !line.starts_with('#')).unwrap();
         let fields: Vec<&str> = last.split_whitespace().collect();
         assert_eq!((fields[1], fields[2]), ("1.000000000000", "100"));

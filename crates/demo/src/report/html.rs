@@ -2,21 +2,21 @@
 //! summary.
 
 use crate::report::Report;
-use crate::report::format::{grouped, plural};
+use crate::report::format::{format_count, format_thousands};
 pub use crate::report::svg::escape;
-use crate::report::svg::{self, chart};
-use crate::report::text::{self, value};
+use crate::report::svg::{self, render_chart};
+use crate::report::text::{self, format_threshold_value};
 use crate::report::{json, narrative};
-use crate::statistics::Latencies;
+use crate::statistics::LatencySummary;
 
 const STYLE: &str = include_str!("report.css");
 
 /// Renders the full page.
-pub fn html(report: &Report) -> String {
+pub fn render_html(report: &Report) -> String {
     let title = format!("Image Cloud run {}", report.run.id);
-    let text = escape(&text::page(report));
+    let text = escape(&text::render_text(report));
     // Escape "</", which would close the script element that holds the data.
-    let data = json::json(report).replace("</", "<\\/");
+    let data = json::render_json(report).replace("</", "<\\/");
     let (outcome, rest) = report.story.split_first().map_or(("", &[][..]), |(first, rest)| (first.as_str(), rest));
     let story: String =
         rest.iter().map(|sentence| format!("<li>{}</li>\n", escape(sentence).replace(" ms", "\u{a0}ms"))).collect();
@@ -34,19 +34,19 @@ pub fn html(report: &Report) -> String {
         chart_style = svg::STYLE,
         outcome = escape(outcome),
         subtitle = escape(&subtitle(report)),
-        periods = periods(report),
-        thresholds = thresholds(report),
-        chart = chart(report),
-        further_files = further_files(report),
-        operations = operations(report),
+        periods = periods_table(report),
+        thresholds = thresholds_section(report),
+        chart = render_chart(report),
+        further_files = related_files(report),
+        operations = operations_table(report),
     )
 }
 
 /// Describes the run for readers without context.
 fn subtitle(report: &Report) -> String {
     let run = &report.run;
-    let (clients, nodes) = (plural(run.clients.into(), "client"), plural(run.nodes as u64, "node"));
-    let what = match run.operation.as_str() {
+    let (clients, nodes) = (format_count(run.clients.into(), "client"), format_count(run.nodes as u64, "node"));
+    let activity = match run.operation.as_str() {
         "seal" => "sent pictures to be locked",
         "label" => "sent pictures to be labelled",
         "mix" => "sent pictures to be locked or labelled",
@@ -56,31 +56,34 @@ fn subtitle(report: &Report) -> String {
         "none" => "No failure was simulated.",
         _ => "Meanwhile failures of nodes were simulated.",
     };
-    format!("{clients} {what}, on a cluster of {nodes}, one of which, the coordinator, gives out the work. {failures}")
+    format!(
+        "{clients} {activity}, on a cluster of {nodes}, one of which, the coordinator, gives out the work. {failures}"
+    )
 }
 
-/// Renders a table row with a header cell. `cell` is the tag for the other cells: `td` or `th`.
-fn row(name: &str, cells: impl IntoIterator<Item = String>, cell: &str) -> String {
-    let cells: String = cells.into_iter().map(|text| format!("<{cell}>{}</{cell}>", escape(&text))).collect();
+/// Renders a table row with a header cell. `tag` is the tag for the other cells: `td` or `th`.
+fn table_row(name: &str, cells: impl IntoIterator<Item = String>, tag: &str) -> String {
+    let cells: String = cells.into_iter().map(|text| format!("<{tag}>{}</{tag}>", escape(&text))).collect();
     format!("<tr><th>{}</th>{cells}</tr>\n", escape(name))
 }
 
 /// Renders the table comparing normal operation with each failure.
-fn periods(report: &Report) -> String {
-    let columns: Vec<_> = report.periods.iter().map(narrative::figures).collect();
-    let head = row("", report.periods.iter().map(narrative::name), "th");
-    let line = |(number, name): (usize, &&str)| row(name, columns.iter().map(|column| column[number].clone()), "td");
-    let lines: String = narrative::FIGURES.iter().enumerate().map(line).collect();
+fn periods_table(report: &Report) -> String {
+    let columns: Vec<_> = report.periods.iter().map(narrative::period_metrics).collect();
+    let head = table_row("", report.periods.iter().map(narrative::period_name), "th");
+    let line =
+        |(number, name): (usize, &&str)| table_row(name, columns.iter().map(|column| column[number].clone()), "td");
+    let lines: String = narrative::PERIOD_METRIC_NAMES.iter().enumerate().map(line).collect();
     format!("<table>\n{head}{lines}</table>\n")
 }
 
-fn thresholds(report: &Report) -> String {
+fn thresholds_section(report: &Report) -> String {
     if report.thresholds.is_empty() {
         return String::new();
     }
     let line = |threshold: &super::ThresholdRow| {
         let (class, verdict) = if threshold.ok { ("kept", "kept") } else { ("missed", "MISSED") };
-        let (expression, value) = (escape(&threshold.expression), escape(&value(threshold)));
+        let (expression, value) = (escape(&threshold.expression), escape(&format_threshold_value(threshold)));
         format!("<li class=\"{class}\">{expression}: {verdict}, {value}</li>\n")
     };
     let lines: String = report.thresholds.iter().map(line).collect();
@@ -88,25 +91,27 @@ fn thresholds(report: &Report) -> String {
 }
 
 /// Renders the latency table, with one row per operation and a total if there are several.
-fn operations(report: &Report) -> String {
-    let cells = |latencies: &Latencies| {
-        let figures = latencies.latency_ms.as_ref();
-        let times = figures.map_or_else(Vec::new, |ms| vec![ms.p50, ms.p95, ms.p99, ms.max]);
-        std::iter::once(grouped(latencies.count)).chain(times.into_iter().map(narrative::time)).collect::<Vec<_>>()
+fn operations_table(report: &Report) -> String {
+    let cells = |latencies: &LatencySummary| {
+        let latency = latencies.latency_ms.as_ref();
+        let times = latency.map_or_else(Vec::new, |ms| vec![ms.p50, ms.p95, ms.p99, ms.max]);
+        std::iter::once(format_thousands(latencies.count))
+            .chain(times.into_iter().map(narrative::format_ms))
+            .collect::<Vec<_>>()
     };
     let names = ["answers", "typical", "95 % within", "99 % within", "slowest"].map(str::to_owned);
-    let mut table = row("", names, "th");
+    let mut table = table_row("", names, "th");
     for (name, latencies) in &report.by_operation {
-        table += &row(name, cells(latencies), "td");
+        table += &table_row(name, cells(latencies), "td");
     }
     if report.by_operation.len() > 1 {
-        table += &row("all", cells(&report.all_latencies()), "td");
+        table += &table_row("all", cells(&report.all_latencies()), "td");
     }
     format!("<table>\n{table}</table>\n")
 }
 
 /// Renders links to the run's other files.
-fn further_files(report: &Report) -> String {
+fn related_files(report: &Report) -> String {
     let logs = if report.run.attached.is_empty() {
         " <a href=\"node-1.log\">node-1.log</a> and its like are the nodes\u{2019} logs."
     } else {
@@ -122,13 +127,13 @@ fn further_files(report: &Report) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::fixed;
+    use crate::report::tests::sample_report;
 
     #[test]
-    fn the_page_is_self_contained_and_escapes_its_data() {
-        let mut report = fixed();
+    fn page_is_self_contained_and_escapes_data() {
+        let mut report = sample_report();
         report.notes.push("a picture named </script><b>x</b>.png".to_owned());
-        let page = html(&report);
+        let page = render_html(&report);
         let without_namespace = page.replace("http://www.w3.org/2000/svg", "");
         assert!(
             !without_namespace.contains("http://") && !without_namespace.contains("https://"),

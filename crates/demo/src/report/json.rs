@@ -3,7 +3,7 @@
 use crate::report::Report;
 
 /// Serializes the report as indented JSON.
-pub fn json(report: &Report) -> String {
+pub fn render_json(report: &Report) -> String {
     // Cannot fail: all map keys are string-like and every field is serializable. A failure would show up as an empty
     // file.
     serde_json::to_string_pretty(report).unwrap_or_default() + "\n"
@@ -12,11 +12,11 @@ pub fn json(report: &Report) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::fixed;
+    use crate::report::tests::sample_report;
 
     #[test]
-    fn the_metrics_block_has_exactly_its_promised_names() {
-        let value: serde_json::Value = serde_json::from_str(&json(&fixed())).unwrap();
+    fn metrics_block_has_stable_field_names() {
+        let value: serde_json::Value = serde_json::from_str(&render_json(&sample_report())).unwrap();
         let keys = |value: &serde_json::Value| {
             let mut keys: Vec<String> = value.as_object().unwrap().keys().cloned().collect();
             keys.sort();

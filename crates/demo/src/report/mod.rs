@@ -21,7 +21,7 @@ use serde::Serialize;
 use crate::failure_impact::Period;
 use crate::outages::{Election, Failure};
 use crate::share::reconcile::RightsProof;
-use crate::statistics::{Decisions, Latencies, Metrics, Second, Statistics};
+use crate::statistics::{LatencySummary, Metrics, PlacementCounts, Statistics, TimelineBucket};
 use crate::threshold::Threshold;
 
 /// Schema version of `report.json`. Increment it when a field is removed or changes meaning.
@@ -31,9 +31,9 @@ pub const SCHEMA_VERSION: u32 = 1;
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     pub schema_version: u32,
-    pub tool: Tool,
-    pub host: Host,
-    pub run: Run,
+    pub tool: ToolInfo,
+    pub host: HostInfo,
+    pub run: RunSettings,
     pub story: Vec<String>,
     /// Headline metrics. Their names and meanings are stable.
     pub metrics: Metrics,
@@ -41,22 +41,22 @@ pub struct Report {
     /// How jobs were distributed across the nodes.
     pub load_balancing: LoadBalancing,
     /// Latency of successful requests, by operation.
-    pub by_operation: BTreeMap<String, Latencies>,
+    pub by_operation: BTreeMap<String, LatencySummary>,
     /// Latency of successful requests, by node.
-    pub by_node: BTreeMap<NodeId, Latencies>,
+    pub by_node: BTreeMap<NodeId, LatencySummary>,
     /// Time from the actual send to a successful response. It differs from latency only in the open-loop model, where
     /// latency includes queueing delay.
-    pub service_time: Latencies,
+    pub service_time: LatencySummary,
     /// Time to failure for failed requests.
-    pub failed_requests: Latencies,
+    pub failed_requests: LatencySummary,
     /// Number of failed requests by reason.
     pub errors: BTreeMap<String, u64>,
     /// Descriptions of the first few failures.
     pub error_examples: Vec<String>,
-    pub attempts: Attempts,
-    pub pictures: Vec<PictureRow>,
+    pub attempts: AttemptStats,
+    pub pictures: Vec<ImageRow>,
     /// Verification results and cost.
-    pub verification: Verification,
+    pub verification: VerificationStats,
     /// The proof that view counts are consistent. `None` without `--op share`.
     pub rights: Option<RightsProof>,
     /// User-defined thresholds and their results.
@@ -68,9 +68,9 @@ pub struct Report {
     pub periods: Vec<Period>,
     pub nodes: Vec<NodeRow>,
     /// Resource usage of the demo process, which shares the machine with its nodes.
-    pub demo_process: Usage,
+    pub demo_process: ResourceUsage,
     /// Per-second metrics.
-    pub timeline: Vec<Second>,
+    pub timeline: Vec<TimelineBucket>,
     /// Caveats for interpreting the report.
     pub notes: Vec<String>,
     /// Paths of the files in the run directory.
@@ -79,24 +79,24 @@ pub struct Report {
 
 /// The tool that produced the report.
 #[derive(Clone, Debug, Serialize)]
-pub struct Tool {
+pub struct ToolInfo {
     pub name: &'static str,
     pub version: &'static str,
     /// `release build` or `debug build`.
     pub profile: &'static str,
 }
 
-impl Tool {
+impl ToolInfo {
     /// Describes the running binary.
-    pub const fn this() -> Tool {
+    pub const fn current() -> ToolInfo {
         let profile = if cfg!(debug_assertions) { "debug build" } else { "release build" };
-        Tool { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
+        ToolInfo { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
     }
 }
 
 /// The machine on which the demo ran.
 #[derive(Clone, Debug, Serialize)]
-pub struct Host {
+pub struct HostInfo {
     /// Number of cores available to the process.
     pub cores: usize,
     /// Total memory in bytes.
@@ -106,7 +106,7 @@ pub struct Host {
 
 /// The settings of the run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Run {
+pub struct RunSettings {
     /// Run ID, from which the request IDs are derived.
     pub id: String,
     /// When the load started, in Unix milliseconds.
@@ -124,7 +124,7 @@ pub struct Run {
     pub operation: String,
     /// `none`, `scenario` or `random`.
     pub failures: String,
-    /// `all`, `none` or a number.
+    /// `evaluate_all`, `none` or a number.
     pub verify: String,
     pub nodes: usize,
     /// Image workers per node. `None` for an attached cluster.
@@ -162,14 +162,14 @@ pub struct Totals {
 #[derive(Clone, Debug, Serialize)]
 pub struct LoadBalancing {
     #[serde(flatten)]
-    pub decisions: Decisions,
+    pub decisions: PlacementCounts,
     /// Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node served all.
     pub jain_index: Option<f64>,
 }
 
 /// Attempt counts and failure reasons.
 #[derive(Clone, Debug, Serialize)]
-pub struct Attempts {
+pub struct AttemptStats {
     /// Attempts across all requests.
     pub total: u64,
     /// Attempts after each request's first.
@@ -180,7 +180,7 @@ pub struct Attempts {
 
 /// Statistics for one input image.
 #[derive(Clone, Debug, Serialize)]
-pub struct PictureRow {
+pub struct ImageRow {
     pub name: String,
     pub format: &'static str,
     /// Width in pixels, or 0 if unknown.
@@ -196,7 +196,7 @@ pub struct PictureRow {
 
 /// Verification results and cost.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Verification {
+pub struct VerificationStats {
     /// Number of responses verified.
     pub checked: u64,
     /// Number of responses that failed verification.
@@ -223,11 +223,11 @@ pub struct ThresholdRow {
 
 impl ThresholdRow {
     /// Evaluates all thresholds against the run's metrics.
-    pub fn all(thresholds: &[Threshold], metrics: &Metrics) -> Vec<ThresholdRow> {
+    pub fn evaluate_all(thresholds: &[Threshold], metrics: &Metrics) -> Vec<ThresholdRow> {
         let row = |threshold: &Threshold| ThresholdRow {
             expression: threshold.expression.clone(),
             value: threshold.value(metrics),
-            ok: threshold.is_kept(metrics),
+            ok: threshold.is_met(metrics),
         };
         thresholds.iter().map(row).collect()
     }
@@ -235,7 +235,7 @@ impl ThresholdRow {
 
 /// CPU time and memory usage of a process.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// CPU time during the load, in milliseconds.
     pub cpu_ms: u64,
     /// Mean number of cores in use during the load, e.g. 1.5.
@@ -267,27 +267,27 @@ pub struct NodeRow {
     pub load_mean: f64,
     /// Maximum sampled load.
     pub load_max: Load,
-    pub usage: Usage,
+    pub usage: ResourceUsage,
 }
 
 /// The report inputs that do not come from the statistics.
 #[derive(Clone, Debug)]
 pub struct ReportInputs {
-    pub host: Host,
-    pub run: Run,
+    pub host: HostInfo,
+    pub run: RunSettings,
     /// Number of planned requests.
     pub planned: u64,
-    /// The input images. [`Report::of`] fills in their response counts.
-    pub pictures: Vec<PictureRow>,
-    pub verification: Verification,
+    /// The input images. [`Report::new`] fills in their response counts.
+    pub pictures: Vec<ImageRow>,
+    pub verification: VerificationStats,
     pub thresholds: Vec<Threshold>,
     pub elections: Vec<Election>,
     pub failures: Vec<Failure>,
     pub periods: Vec<Period>,
-    /// The nodes. [`Report::of`] fills in their response counts.
+    /// The nodes. [`Report::new`] fills in their response counts.
     pub nodes: Vec<NodeRow>,
     /// Resource usage of the demo process.
-    pub demo_process: Usage,
+    pub demo_process: ResourceUsage,
     /// The proof that view counts are consistent.
     pub rights: Option<RightsProof>,
     pub notes: Vec<String>,
@@ -296,13 +296,13 @@ pub struct ReportInputs {
 
 impl Report {
     /// Builds the report from the statistics and the remaining inputs.
-    pub fn of(statistics: &Statistics, mut around: ReportInputs) -> Report {
-        for (number, picture) in around.pictures.iter_mut().enumerate() {
-            let (answers, bytes) = statistics.by_picture.get(&number).copied().unwrap_or_default();
-            picture.answers = answers;
-            picture.mean_answer_bytes = bytes.checked_div(answers);
+    pub fn new(statistics: &Statistics, mut inputs: ReportInputs) -> Report {
+        for (index, row) in inputs.pictures.iter_mut().enumerate() {
+            let (responses, bytes) = statistics.by_picture.get(&index).copied().unwrap_or_default();
+            row.answers = responses;
+            row.mean_answer_bytes = bytes.checked_div(responses);
         }
-        for row in &mut around.nodes {
+        for row in &mut inputs.nodes {
             row.answers = statistics.by_node.get(&row.node).map_or(0, |latencies| latencies.count());
         }
         let metrics = statistics.metrics();
@@ -310,12 +310,12 @@ impl Report {
         let sent = statistics.requests - statistics.not_sent;
         let mut report = Report {
             schema_version: SCHEMA_VERSION,
-            tool: Tool::this(),
-            host: around.host,
+            tool: ToolInfo::current(),
+            host: inputs.host,
             totals: Totals {
                 duration_s: statistics.duration.as_secs_f64(),
                 requests: statistics.requests,
-                planned: around.planned,
+                planned: inputs.planned,
                 successful: statistics.successful,
                 failed: statistics.requests - statistics.successful,
                 wrong: statistics.wrong,
@@ -325,7 +325,7 @@ impl Report {
             },
             load_balancing: LoadBalancing {
                 decisions: statistics.decisions.clone(),
-                jain_index: statistics.balance(around.nodes.len()),
+                jain_index: statistics.balance(inputs.nodes.len()),
             },
             by_operation: by_operation.map(|(name, latencies)| ((*name).to_owned(), latencies.into())).collect(),
             by_node: statistics.by_node.iter().map(|(node, latencies)| (*node, latencies.into())).collect(),
@@ -333,38 +333,38 @@ impl Report {
             failed_requests: (&statistics.failed).into(),
             errors: statistics.failures.clone(),
             error_examples: statistics.failure_examples.clone(),
-            attempts: Attempts {
+            attempts: AttemptStats {
                 total: statistics.attempts,
                 retries: statistics.attempts.saturating_sub(sent),
                 failed_by_reason: statistics.retries.clone(),
             },
-            pictures: around.pictures,
-            verification: around.verification,
-            rights: around.rights,
-            thresholds: ThresholdRow::all(&around.thresholds, &metrics),
-            elections: around.elections,
-            failures: around.failures,
-            periods: around.periods,
-            nodes: around.nodes,
-            demo_process: around.demo_process,
+            pictures: inputs.pictures,
+            verification: inputs.verification,
+            rights: inputs.rights,
+            thresholds: ThresholdRow::evaluate_all(&inputs.thresholds, &metrics),
+            elections: inputs.elections,
+            failures: inputs.failures,
+            periods: inputs.periods,
+            nodes: inputs.nodes,
+            demo_process: inputs.demo_process,
             timeline: statistics.seconds.clone(),
-            notes: around.notes,
-            files: around.files,
-            run: around.run,
+            notes: inputs.notes,
+            files: inputs.files,
+            run: inputs.run,
             story: Vec::new(),
             metrics,
         };
-        report.story = narrative::sentences(&report);
+        report.story = narrative::summarize(&report);
         report
     }
 
     /// Returns the count and latency of all successful requests.
-    pub fn all_latencies(&self) -> Latencies {
-        Latencies { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
+    pub fn all_latencies(&self) -> LatencySummary {
+        LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
     }
 
     /// Returns whether every threshold was met.
-    pub fn keeps_thresholds(&self) -> bool {
+    pub fn meets_thresholds(&self) -> bool {
         self.thresholds.iter().all(|threshold| threshold.ok)
     }
 }
@@ -374,27 +374,34 @@ pub(crate) mod tests {
     use image_cloud_base::protocol::event::Event;
 
     use super::*;
-    use crate::outages::{self, Silence};
-    use crate::record::Record;
+    use crate::outages::{self, UnresponsivePeriod};
+    use crate::record::RequestRecord;
     use crate::{failure_impact, fixture};
 
     /// Returns a fixed report with two elections, one failure, three nodes and two images.
-    pub fn fixed() -> Report {
+    pub fn sample_report() -> Report {
         let mut records: Vec<_> = (0..60)
-            .map(|turn| fixture::answered(turn, 1 + (turn % 3) as u16, turn * 100, turn * 100 + 40 + turn % 7))
+            .map(|index| {
+                fixture::success_record(index, 1 + (index % 3) as u16, index * 100, index * 100 + 40 + index % 7)
+            })
             .collect();
         records[25]
             .attempts
             .insert(0, fixture::attempt(Some(1), image_cloud_client::PlacedBy::Coordinator, Some("timeout")));
-        records.push(fixture::failed(60, "timeout", 2000, 4500));
-        let mut report = of(&fixture::events(), &[], &records, None);
-        report.tool = Tool { name: "image-cloud demo", version: "0.1.0", profile: "debug build" };
+        records.push(fixture::failed_record(60, "timeout", 2000, 4500));
+        let mut report = build_report(&fixture::events(), &[], &records, None);
+        report.tool = ToolInfo { name: "image-cloud demo", version: "0.1.0", profile: "debug build" };
         report
     }
 
     /// Builds a report from the given events, unresponsive periods and records.
-    pub fn of(events: &[Event], silences: &[Silence], records: &[Record], rate: Option<f64>) -> Report {
-        let statistics = Statistics::of(records);
+    pub fn build_report(
+        events: &[Event],
+        unresponsive: &[UnresponsivePeriod],
+        records: &[RequestRecord],
+        rate: Option<f64>,
+    ) -> Report {
+        let statistics = Statistics::from_records(records);
         let node = |id: u16| NodeRow {
             node: NodeId(id),
             address: format!("127.0.0.1:800{id}"),
@@ -407,9 +414,9 @@ pub(crate) mod tests {
             placements: if id == 2 { 30 } else { 0 },
             load_mean: 0.5,
             load_max: Load::from_hundredths(125),
-            usage: Usage { cpu_ms: 3000, cpu_cores: 0.5, memory_max_bytes: 88 << 20 },
+            usage: ResourceUsage { cpu_ms: 3000, cpu_cores: 0.5, memory_max_bytes: 88 << 20 },
         };
-        let picture = |name: &str, format: &'static str| PictureRow {
+        let image_row = |name: &str, format: &'static str| ImageRow {
             name: name.to_owned(),
             format,
             width: 640,
@@ -418,10 +425,10 @@ pub(crate) mod tests {
             answers: 0,
             mean_answer_bytes: None,
         };
-        let failures = outages::failures(events, silences, records, fixture::START_UNIX_MS);
-        let around = ReportInputs {
-            host: Host { cores: 2, memory_bytes: 8 << 30, os: "linux" },
-            run: Run {
+        let failures = outages::extract_failures(events, unresponsive, records, fixture::START_UNIX_MS);
+        let inputs = ReportInputs {
+            host: HostInfo { cores: 2, memory_bytes: 8 << 30, os: "linux" },
+            run: RunSettings {
                 id: "20261121-031446-7f3a".to_owned(),
                 started_unix_ms: fixture::START_UNIX_MS,
                 seed: 42,
@@ -438,18 +445,18 @@ pub(crate) mod tests {
                 partial: false,
             },
             planned: records.len() as u64,
-            pictures: vec![picture("demo-1.jpg", "jpeg"), picture("demo-2.png", "png")],
-            verification: Verification { checked: 60, wrong: 0, work_s: 0.31, clients_waited_s: 0.0, workers: 1 },
+            pictures: vec![image_row("demo-1.jpg", "jpeg"), image_row("demo-2.png", "png")],
+            verification: VerificationStats { checked: 60, wrong: 0, work_s: 0.31, clients_waited_s: 0.0, workers: 1 },
             thresholds: vec!["p95<250ms".parse().unwrap(), "success_rate>=1".parse().unwrap()],
-            elections: outages::elections(events, fixture::START_UNIX_MS),
-            periods: failure_impact::periods(&failures, records, &[]),
+            elections: outages::extract_elections(events, fixture::START_UNIX_MS),
+            periods: failure_impact::compute_periods(&failures, records, &[]),
             failures,
             nodes: (1..=3).map(node).collect(),
-            demo_process: Usage { cpu_ms: 900, cpu_cores: 0.15, memory_max_bytes: 60 << 20 },
+            demo_process: ResourceUsage { cpu_ms: 900, cpu_cores: 0.15, memory_max_bytes: 60 << 20 },
             rights: None,
             notes: vec!["the demo and its nodes share the machine".to_owned()],
             files: vec!["runs/x/report.json".to_owned()],
         };
-        Report::of(&statistics, around)
+        Report::new(&statistics, inputs)
     }
 }

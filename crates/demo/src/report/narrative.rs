@@ -1,48 +1,48 @@
 //! Pure narrative summary of a run, and the table comparing each failure with normal operation.
 
 use image_cloud_base::id::NodeId;
-use image_cloud_client::observe::describe::{merit, why_it_leads};
+use image_cloud_client::observe::describe::{describe_election_reason, describe_win};
 
-use crate::failure_impact::{Period, Writes};
+use crate::failure_impact::{Period, WriteStats};
 use crate::outages::{Election, Failure};
 use crate::report::Report;
-use crate::report::format::{grouped, plural};
+use crate::report::format::{format_count, format_thousands};
 
 /// Maximum number of failures, and of other elections, described individually. The rest are only counted.
 const MAX_SENTENCES: usize = 3;
 
 /// Summarizes the run: overall result, throughput, failures and elections, user impact, and load distribution.
-pub fn sentences(report: &Report) -> Vec<String> {
-    let mut story = vec![outcome(report)];
-    story.push(pace(report));
+pub fn summarize(report: &Report) -> Vec<String> {
+    let mut story = vec![outcome_sentence(report)];
+    story.push(throughput_sentence(report));
     if report.failures.is_empty() {
         let leader = leader_at(&report.elections, 0.0);
-        let is_only = !report.elections.iter().any(|election| election.at_s > 0.0);
-        let when = if is_only { "all the time" } else { "at first" };
-        story.extend(leader.map(|node| format!("Node {node} was the coordinator {when}. No node failed.")));
+        let is_only_election = !report.elections.iter().any(|election| election.at_s > 0.0);
+        let duration = if is_only_election { "all the time" } else { "at first" };
+        story.extend(leader.map(|node| format!("Node {node} was the coordinator {duration}. No node failed.")));
     }
     for failure in report.failures.iter().take(MAX_SENTENCES) {
         story.push(failure_sentence(failure, report));
     }
-    let others = report.failures.len().saturating_sub(MAX_SENTENCES) as u64;
-    if others > 0 {
-        story.push(format!("{} more followed.", plural(others, "failure")));
+    let remaining = report.failures.len().saturating_sub(MAX_SENTENCES) as u64;
+    if remaining > 0 {
+        story.push(format!("{} more followed.", format_count(remaining, "failure")));
     }
-    story.extend(other_elections(report));
-    story.push(user_impact(report));
-    story.extend(data_writes(report));
-    story.extend(busiest_node(report));
+    story.extend(other_election_sentences(report));
+    story.push(impact_sentence(report));
+    story.extend(writes_sentence(report));
+    story.extend(busiest_node_sentence(report));
     story
 }
 
-fn outcome(report: &Report) -> String {
+fn outcome_sentence(report: &Report) -> String {
     let totals = &report.totals;
-    let (right, planned) = (grouped(totals.successful), plural(totals.planned, "request"));
+    let (succeeded, planned) = (format_thousands(totals.successful), format_count(totals.planned, "request"));
     if totals.successful == totals.planned {
         return format!("All {planned} were answered correctly.");
     }
     let interrupted = if report.run.partial { " The run was interrupted." } else { "" };
-    format!("{right} of {planned} were answered correctly.{interrupted}")
+    format!("{succeeded} of {planned} were answered correctly.{interrupted}")
 }
 
 /// A fixed-rate run counts as sustained if it takes at most this multiple of its planned duration plus one second,
@@ -50,25 +50,26 @@ fn outcome(report: &Report) -> String {
 const DURATION_TOLERANCE: f64 = 1.1;
 
 /// Describes the throughput and whether the target rate was sustained.
-fn pace(report: &Report) -> String {
-    let answered = report.metrics.requests_per_sec;
-    let Some(asked) = report.run.rate else {
-        let clients = plural(report.run.clients.into(), "client");
+fn throughput_sentence(report: &Report) -> String {
+    let achieved_rate = report.metrics.requests_per_sec;
+    let Some(target_rate) = report.run.rate else {
+        let clients = format_count(report.run.clients.into(), "client");
         return format!(
-            "The cluster kept up with {clients}, each waiting for its answer before it asked again: {answered:.0} answers a second."
+            "The cluster kept up with {clients}, each waiting for its answer before it asked again: {achieved_rate:.0} answers a second."
         );
     };
-    let planned_s = report.totals.requests as f64 / asked;
+    let planned_s = report.totals.requests as f64 / target_rate;
     if report.totals.duration_s <= planned_s * DURATION_TOLERANCE + 1.0 {
-        return format!("The cluster kept up with {asked} requests a second.");
+        return format!("The cluster kept up with {target_rate} requests a second.");
     }
-    let waits = longest_wait(report).map_or_else(String::new, |wait| format!(", and waits grew to {}", time(wait)));
+    let latency_note =
+        max_latency(report).map_or_else(String::new, |wait| format!(", and waits grew to {}", format_ms(wait)));
     format!(
-        "The cluster could not keep up: {asked} requests a second were asked for, only {answered:.0} a second were answered{waits}."
+        "The cluster could not keep up: {target_rate} requests a second were asked for, only {achieved_rate:.0} a second were answered{latency_note}."
     )
 }
 
-fn longest_wait(report: &Report) -> Option<f64> {
+fn max_latency(report: &Report) -> Option<f64> {
     report.periods.iter().filter_map(|period| period.max_ms).reduce(f64::max)
 }
 
@@ -79,9 +80,9 @@ fn leader_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
 
 /// Returns the election that replaced a failed coordinator while it was down, or `None` if the failed node was not the
 /// coordinator or was not replaced.
-fn replacement<'a>(failure: &Failure, elections: &'a [Election]) -> Option<&'a Election> {
-    let back = failure.active_again_s.unwrap_or(f64::INFINITY);
-    let next = elections.iter().find(|election| (failure.from_s..=back).contains(&election.at_s))?;
+fn find_failover<'a>(failure: &Failure, elections: &'a [Election]) -> Option<&'a Election> {
+    let recovered_at = failure.active_again_s.unwrap_or(f64::INFINITY);
+    let next = elections.iter().find(|election| (failure.from_s..=recovered_at).contains(&election.at_s))?;
     (failure.was_coordinator && next.coordinator() != failure.node).then_some(next)
 }
 
@@ -93,121 +94,127 @@ fn failure_sentence(failure: &Failure, report: &Report) -> String {
         || " until the end of the run".to_owned(),
         |until| format!(" for {:.1} s", until - failure.from_s),
     );
-    let begin = format!("Node {node}{role} {} at {at:.1} s{length}.", failure.loss.verb());
-    if let Some(election) = replacement(failure, elections) {
-        let why = merit(&election.result).map_or_else(String::new, |merit| format!(": it {merit}"));
-        let (next, after) = (election.coordinator(), time((election.at_s - at) * 1000.0));
-        return format!("{begin} Node {next} took over after {after}{why}.");
+    let opening = format!("Node {node}{role} {} at {at:.1} s{length}.", failure.loss.verb());
+    if let Some(election) = find_failover(failure, elections) {
+        let reason = describe_win(&election.result).map_or_else(String::new, |merit| format!(": it {merit}"));
+        let (next, delay) = (election.coordinator(), format_ms((election.at_s - at) * 1000.0));
+        return format!("{opening} Node {next} took over after {delay}{reason}.");
     }
-    let was_there = |node: &NodeId| {
-        let is_away = |other: &Failure| {
-            let back = other.active_again_s.unwrap_or(f64::INFINITY);
-            other.node == *node && (other.from_s..=back).contains(&at)
+    let was_up = |node: &NodeId| {
+        let is_down = |other: &Failure| {
+            let recovered_at = other.active_again_s.unwrap_or(f64::INFINITY);
+            other.node == *node && (other.from_s..=recovered_at).contains(&at)
         };
-        !report.failures.iter().any(is_away)
+        !report.failures.iter().any(is_down)
     };
-    match leader_at(elections, at).filter(was_there) {
-        Some(leader) if !failure.was_coordinator => format!("{begin} Node {leader} stayed the coordinator."),
-        _ if failure.was_coordinator => format!("{begin} No other node took over."),
-        _ => begin,
+    match leader_at(elections, at).filter(was_up) {
+        Some(leader) if !failure.was_coordinator => format!("{opening} Node {leader} stayed the coordinator."),
+        _ if failure.was_coordinator => format!("{opening} No other node took over."),
+        _ => opening,
     }
 }
 
 /// Describes the elections that did not replace a failed node, such as leadership transfers or false suspicions on a
 /// busy machine.
-fn other_elections(report: &Report) -> Vec<String> {
+fn other_election_sentences(report: &Report) -> Vec<String> {
     let replacements: Vec<_> =
-        report.failures.iter().filter_map(|failure| replacement(failure, &report.elections)).collect();
-    let during = report.elections.iter().filter(|election| election.at_s >= 0.0);
-    let others: Vec<_> = during.filter(|election| !replacements.contains(election)).collect();
-    let one = |election: &&Election| {
-        format!("Node {} leads since {:.1} s{}.", election.coordinator(), election.at_s, why_it_leads(&election.result))
+        report.failures.iter().filter_map(|failure| find_failover(failure, &report.elections)).collect();
+    let during_load = report.elections.iter().filter(|election| election.at_s >= 0.0);
+    let others: Vec<_> = during_load.filter(|election| !replacements.contains(election)).collect();
+    let describe = |election: &&Election| {
+        format!(
+            "Node {} leads since {:.1} s{}.",
+            election.coordinator(),
+            election.at_s,
+            describe_election_reason(&election.result)
+        )
     };
-    let mut told: Vec<String> = others.iter().take(MAX_SENTENCES).map(one).collect();
-    let more = others.len().saturating_sub(MAX_SENTENCES) as u64;
-    if more > 0 {
-        told.push(format!("{} more followed.", plural(more, "election")));
+    let mut lines: Vec<String> = others.iter().take(MAX_SENTENCES).map(describe).collect();
+    let remaining = others.len().saturating_sub(MAX_SENTENCES) as u64;
+    if remaining > 0 {
+        lines.push(format!("{} more followed.", format_count(remaining, "election")));
     }
-    told
+    lines
 }
 
 /// A gap between responses longer than this is reported as noticeable.
-const NOTICED_PAUSE_MS: f64 = 250.0;
+const NOTICEABLE_GAP_MS: f64 = 250.0;
 /// A latency above this is reported as noticeable.
-const NOTICED_WAIT_MS: f64 = 1000.0;
+const NOTICEABLE_LATENCY_MS: f64 = 1000.0;
 
-fn user_impact(report: &Report) -> String {
-    let lost = match report.totals.failed {
+fn impact_sentence(report: &Report) -> String {
+    let failures = match report.totals.failed {
         0 => "no request was lost".to_owned(),
-        failed => format!("{} failed", plural(failed, "request")),
+        failed => format!("{} failed", format_count(failed, "request")),
     };
-    let silences = report.periods.iter().filter_map(|period| period.longest_silence_ms);
-    let Some(longest) = silences.reduce(f64::max) else { return format!("For users: {lost}.") };
-    let wait = longest_wait(report);
-    let lost_writes = report.periods.iter().filter_map(|period| period.writes.as_ref()).any(|writes| writes.failed > 0);
+    let gaps = report.periods.iter().filter_map(|period| period.longest_silence_ms);
+    let Some(longest_gap) = gaps.reduce(f64::max) else { return format!("For users: {failures}.") };
+    let wait = max_latency(report);
+    let has_failed_writes =
+        report.periods.iter().filter_map(|period| period.writes.as_ref()).any(|writes| writes.failed > 0);
     let verdict = match report.totals.failed {
-        0 if lost_writes => "Users noticed",
-        0 if wait.is_some_and(|wait| wait > NOTICED_WAIT_MS) => "Users noticed long waits",
-        0 if longest > NOTICED_PAUSE_MS => "Users noticed a pause",
+        0 if has_failed_writes => "Users noticed",
+        0 if wait.is_some_and(|wait| wait > NOTICEABLE_LATENCY_MS) => "Users noticed long waits",
+        0 if longest_gap > NOTICEABLE_GAP_MS => "Users noticed a pause",
         0 => "Users hardly noticed",
         _ => "Users noticed",
     };
-    let waited = wait.map_or_else(String::new, |wait| format!(", the longest wait was {}", time(wait)));
-    format!("{verdict}: {lost}{waited}, and for {} at most nobody got an answer.", time(longest))
+    let latency_note = wait.map_or_else(String::new, |wait| format!(", the longest wait was {}", format_ms(wait)));
+    format!("{verdict}: {failures}{latency_note}, and for {} at most nobody got an answer.", format_ms(longest_gap))
 }
 
-fn data_writes(report: &Report) -> Option<String> {
+fn writes_sentence(report: &Report) -> Option<String> {
     let writes = || report.periods.iter().filter_map(|period| period.writes.as_ref());
     let longest = writes().map(|writes| writes.max_ms).reduce(f64::max)?;
-    let [done, failed] =
-        [|writes: &Writes| writes.done, |writes: &Writes| writes.failed].map(|count| writes().map(count).sum::<u64>());
+    let [done, failed] = [|writes: &WriteStats| writes.done, |writes: &WriteStats| writes.failed]
+        .map(|count| writes().map(count).sum::<u64>());
     Some(match failed {
-        0 => format!("Data could be written all the time; the longest write took {}.", time(longest)),
-        _ => format!("{} of {} of data failed.", grouped(failed), plural(done + failed, "write")),
+        0 => format!("Data could be written all the time; the longest write took {}.", format_ms(longest)),
+        _ => format!("{} of {} of data failed.", format_thousands(failed), format_count(done + failed, "write")),
     })
 }
 
-fn busiest_node(report: &Report) -> Option<String> {
+fn busiest_node_sentence(report: &Report) -> Option<String> {
     let counts = || report.nodes.iter().map(|row| row.answers);
-    let most = counts().max().filter(|most| *most > 0 && report.nodes.len() > 1)?;
-    let busiest = report.nodes.iter().find(|row| row.answers == most)?;
-    if counts().all(|answers| answers == most) {
-        return Some(format!("All nodes did as much work: {} each.", plural(most, "answer")));
+    let max_count = counts().max().filter(|max_count| *max_count > 0 && report.nodes.len() > 1)?;
+    let busiest = report.nodes.iter().find(|row| row.answers == max_count)?;
+    if counts().all(|count| count == max_count) {
+        return Some(format!("All nodes did as much work: {} each.", format_count(max_count, "answer")));
     }
-    let all = plural(report.totals.successful, "answer");
-    Some(format!("Node {} did the most work: {} of {all}.", busiest.node, grouped(most)))
+    let total = format_count(report.totals.successful, "answer");
+    Some(format!("Node {} did the most work: {} of {total}.", busiest.node, format_thousands(max_count)))
 }
 
 /// Metric labels for the period comparison table.
-pub const FIGURES: [&str; 5] =
+pub const PERIOD_METRIC_NAMES: [&str; 5] =
     ["answers a second", "typical wait", "longest wait", "no answer at all for", "data written"];
 
 /// Returns a period's label in the comparison table.
-pub fn name(period: &Period) -> String {
+pub fn period_name(period: &Period) -> String {
     period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} away"))
 }
 
-/// Formats a period's metrics in the order of [`FIGURES`].
-pub fn figures(period: &Period) -> [String; 5] {
-    let length = |ms: Option<f64>| ms.map_or_else(|| "–".to_owned(), time);
+/// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
+pub fn period_metrics(period: &Period) -> [String; 5] {
+    let format_optional = |ms: Option<f64>| ms.map_or_else(|| "–".to_owned(), format_ms);
     let writes = period.writes.as_ref().map_or_else(
         || "–".to_owned(),
         |writes| match writes.failed {
-            0 => format!("{} times", grouped(writes.done)),
-            failed => format!("{} of {} times", grouped(writes.done), grouped(writes.done + failed)),
+            0 => format!("{} times", format_thousands(writes.done)),
+            failed => format!("{} of {} times", format_thousands(writes.done), format_thousands(writes.done + failed)),
         },
     );
     [
         format!("{:.0}", period.answers_per_sec),
-        length(period.p50_ms),
-        length(period.max_ms),
-        length(period.longest_silence_ms),
+        format_optional(period.p50_ms),
+        format_optional(period.max_ms),
+        format_optional(period.longest_silence_ms),
         writes,
     ]
 }
 
 /// Formats a duration as `0.4 ms`, `182 ms` or `4.3 s`.
-pub fn time(ms: f64) -> String {
+pub fn format_ms(ms: f64) -> String {
     match ms {
         ms if ms < 10.0 => format!("{ms:.1} ms"),
         ms if ms < 1000.0 => format!("{ms:.0} ms"),
@@ -217,53 +224,59 @@ pub fn time(ms: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::election::Cause;
+    use image_cloud_base::protocol::election::ElectionCause;
     use image_cloud_base::protocol::event::Event;
 
     use super::*;
     use crate::fixture::{self, START_UNIX_MS};
-    use crate::outages::Silence;
-    use crate::record::Record;
-    use crate::report::tests::{fixed, of};
+    use crate::outages::UnresponsivePeriod;
+    use crate::record::RequestRecord;
+    use crate::report::tests::{build_report, sample_report};
 
     #[test]
-    fn the_story_names_the_failed_node_and_the_new_coordinator_with_the_reason() {
-        let mut report = fixed();
-        let story = sentences(&report).join(" ");
-        for told in [
+    fn summary_names_failed_node_and_successor() {
+        let mut report = sample_report();
+        let story = summarize(&report).join(" ");
+        for expected in [
             "60 of 61 requests were answered correctly.",
             "Node 1, the coordinator, failed at 2.0 s for 2.0 s. Node 2 took over after 180 ms: it had the lowest load, 0.25 against 0.51.",
             "Users noticed: 1 request failed, the longest wait was 46 ms, and for 101 ms at most nobody got an answer.",
         ] {
-            assert!(story.contains(told), "{told:?} is missing in\n{story}");
+            assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
         (report.failures[0].node, report.failures[0].was_coordinator) = (NodeId(3), false);
         report.elections.truncate(1);
-        assert!(sentences(&report)[2].ends_with("Node 1 stayed the coordinator."));
+        assert!(summarize(&report)[2].ends_with("Node 1 stayed the coordinator."));
         report.failures.clear();
-        assert_eq!(sentences(&report)[2], "Node 1 was the coordinator all the time. No node failed.");
+        assert_eq!(summarize(&report)[2], "Node 1 was the coordinator all the time. No node failed.");
     }
 
-    fn story_of(events: &[Event], silences: &[Silence], records: &[Record], rate: Option<f64>) -> String {
-        of(events, silences, records, rate).story.join("\n")
+    fn summary_text(
+        events: &[Event],
+        gaps: &[UnresponsivePeriod],
+        records: &[RequestRecord],
+        rate: Option<f64>,
+    ) -> String {
+        build_report(events, gaps, records, rate).story.join("\n")
     }
 
     /// Returns one successful response every 100 ms, except during `pause`.
-    fn answers(until: u64, pause: std::ops::Range<u64>) -> Vec<Record> {
-        let moments = (1..=until / 100).map(|turn| turn * 100).filter(|at| !pause.contains(at));
-        moments.map(|at| fixture::answered(at / 100, 2, at - 40, at)).collect()
+    fn steady_responses(until: u64, pause: std::ops::Range<u64>) -> Vec<RequestRecord> {
+        let timestamps = (1..=until / 100).map(|index| index * 100).filter(|at| !pause.contains(at));
+        timestamps.map(|at| fixture::success_record(at / 100, 2, at - 40, at)).collect()
     }
 
-    fn silent(node: u16, from_ms: u64, until_ms: Option<u64>) -> Silence {
+    fn unresponsive_period(node: u16, from_ms: u64, until_ms: Option<u64>) -> UnresponsivePeriod {
         let at = |ms| START_UNIX_MS + ms;
-        Silence { node: NodeId(node), from_unix_ms: at(from_ms), until_unix_ms: until_ms.map(at) }
+        UnresponsivePeriod { node: NodeId(node), from_unix_ms: at(from_ms), until_unix_ms: until_ms.map(at) }
     }
 
     #[test]
-    fn a_coordinator_that_was_killed_from_outside_is_named_with_its_successor() {
-        let first = fixture::elected(1, 1, -90_000, 1, Cause::FirstStart);
-        let events = [first.clone(), fixture::elected(2, 1, 2300, 2, Cause::ConnectionRefused)];
-        let story = story_of(&events, &[silent(1, 2000, None)], &answers(6000, 2001..2700), None);
+    fn summary_reports_externally_killed_coordinator() {
+        let first = fixture::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart);
+        let events = [first.clone(), fixture::election_event(2, 1, 2300, 2, ElectionCause::ConnectionRefused)];
+        let story =
+            summary_text(&events, &[unresponsive_period(1, 2000, None)], &steady_responses(6000, 2001..2700), None);
         for expected in [
             "Node 1, the coordinator, stopped answering at 2.0 s until the end of the run. Node 2 took over after 300 ms",
             "Users noticed a pause: no request was lost, the longest wait was 40 ms, and for 700 ms at most nobody got an answer.",
@@ -271,36 +284,41 @@ mod tests {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
         // Node 1 was unresponsive too briefly to count as failed, so the election sentence explains what happened.
-        let story = story_of(&events, &[], &answers(6000, 0..0), None);
+        let story = summary_text(&events, &[], &steady_responses(6000, 0..0), None);
         assert!(
             story.contains("Node 2 leads since 2.3 s, because the leader before had ended, and node 2 had"),
             "{story}"
         );
-        let nobody = story_of(&[first], &[silent(1, 2000, Some(4500))], &answers(6000, 0..0), None);
-        assert!(nobody.contains("stopped answering at 2.0 s for 2.5 s. No other node took over."), "{nobody}");
+        let no_failover =
+            summary_text(&[first], &[unresponsive_period(1, 2000, Some(4500))], &steady_responses(6000, 0..0), None);
+        assert!(
+            no_failover.contains("stopped answering at 2.0 s for 2.5 s. No other node took over."),
+            "{no_failover}"
+        );
     }
 
     #[test]
-    fn if_all_nodes_stay_dead_the_silence_lasts_to_the_end() {
-        let mut records = answers(2000, 0..0);
-        records.push(fixture::failed(90, "no_node", 2010, 32_000));
-        let silences = [1, 2, 3].map(|node| silent(node, 2000, None));
-        let story = story_of(&[fixture::elected(1, 1, -400, 1, Cause::FirstStart)], &silences, &records, None);
+    fn gap_extends_to_end_when_all_nodes_stay_down() {
+        let mut records = steady_responses(2000, 0..0);
+        records.push(fixture::failed_record(90, "no_node", 2010, 32_000));
+        let gaps = [1, 2, 3].map(|node| unresponsive_period(node, 2000, None));
+        let story =
+            summary_text(&[fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)], &gaps, &records, None);
         assert!(story.contains("and for 30.0 s at most nobody got an answer."), "{story}");
         assert!(!story.contains("stayed the coordinator"), "{story}");
     }
 
     #[test]
-    fn the_story_says_if_the_cluster_cannot_keep_up() {
+    fn summary_reports_unsustained_rate() {
         // The target rate is 100 req/s, but only 10 req/s complete.
-        let late = |record: Record| Record { intended: record.finished / 10, ..record };
-        let records: Vec<Record> = answers(20_000, 0..0).into_iter().map(late).collect();
-        let events = [fixture::elected(1, 1, -400, 1, Cause::FirstStart)];
-        let story = story_of(&events, &[], &records, Some(100.0));
-        let slow = "The cluster could not keep up: 100 requests a second were asked for, only 10 a second were answered, and waits grew to 18.0 s.";
-        assert!(story.contains(slow) && story.contains("Users noticed long waits"), "{story}");
+        let late = |record: RequestRecord| RequestRecord { intended: record.finished / 10, ..record };
+        let records: Vec<RequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
+        let events = [fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
+        let story = summary_text(&events, &[], &records, Some(100.0));
+        let expected = "The cluster could not keep up: 100 requests a second were asked for, only 10 a second were answered, and waits grew to 18.0 s.";
+        assert!(story.contains(expected) && story.contains("Users noticed long waits"), "{story}");
         assert!(
-            story_of(&events, &[], &records, Some(10.0)).contains("The cluster kept up with 10 requests a second.")
+            summary_text(&events, &[], &records, Some(10.0)).contains("The cluster kept up with 10 requests a second.")
         );
     }
 }

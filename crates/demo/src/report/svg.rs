@@ -9,20 +9,20 @@ use std::fmt::Write;
 use image_cloud_base::id::NodeId;
 
 use crate::report::Report;
-use crate::report::format::plural;
+use crate::report::format::format_count;
 
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 70.0;
 const RIGHT: f64 = 852.0;
 const LANES_TOP: f64 = 50.0;
-const LANE: f64 = 30.0;
+const LANE_HEIGHT: f64 = 30.0;
 /// Vertical space above each panel, which holds its title.
-const GAP: f64 = 50.0;
+const PANEL_GAP: f64 = 50.0;
 const THROUGHPUT_HEIGHT: f64 = 140.0;
 const LATENCY_HEIGHT: f64 = 110.0;
 /// Node colors: four from the Okabe-Ito palette (excluding orange and yellow), plus two that are easy to distinguish
 /// from them.
-const NODE_COLOURS: [&str; 6] = ["#0072B2", "#56B4E9", "#009E73", "#CC79A7", "#7D5BA6", "#66C2A5"];
+const NODE_COLORS: [&str; 6] = ["#0072B2", "#56B4E9", "#009E73", "#CC79A7", "#7D5BA6", "#66C2A5"];
 /// The chart's stylesheet.
 pub const STYLE: &str = include_str!("chart.css");
 
@@ -33,8 +33,8 @@ struct Panel {
 
 impl Panel {
     /// Maps a value from 0 (bottom of the panel) to 1 (top) to a y coordinate.
-    fn y(&self, share: f64) -> f64 {
-        self.bottom - share.clamp(0.0, 1.0) * (self.bottom - self.top)
+    fn y(&self, fraction: f64) -> f64 {
+        self.bottom - fraction.clamp(0.0, 1.0) * (self.bottom - self.top)
     }
 }
 
@@ -45,12 +45,12 @@ struct Chart<'a> {
 }
 
 /// Returns the color for the node at `position`, consistent across all panels.
-pub fn node_colour(position: usize) -> &'static str {
-    NODE_COLOURS[position % NODE_COLOURS.len()]
+pub fn node_color(position: usize) -> &'static str {
+    NODE_COLORS[position % NODE_COLORS.len()]
 }
 
 /// Renders the `<svg>` element.
-pub fn chart(report: &Report) -> String {
+pub fn render_chart(report: &Report) -> String {
     let last_recovery = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(0.0, f64::max);
     let end_s = (report.timeline.len() as f64).max(last_recovery).max(1.0);
     let mut chart = Chart { report, end_s, svg: String::new() };
@@ -59,12 +59,12 @@ pub fn chart(report: &Report) -> String {
 }
 
 /// Renders the chart as a standalone file with an embedded stylesheet.
-pub fn picture(report: &Report) -> String {
-    let chart = chart(report);
+pub fn render_svg_file(report: &Report) -> String {
+    let chart = render_chart(report);
     match chart.split_once('\n') {
         Some((opening, rest)) => {
-            let ground = "<rect width=\"100%\" height=\"100%\" class=\"ground\"/>";
-            format!("{opening}\n<style>\n{STYLE}</style>\n{ground}\n{rest}")
+            let background = "<rect width=\"100%\" height=\"100%\" class=\"ground\"/>";
+            format!("{opening}\n<style>\n{STYLE}</style>\n{background}\n{rest}")
         }
         None => chart,
     }
@@ -100,16 +100,16 @@ impl Chart<'_> {
     }
 
     fn lanes_bottom(&self) -> f64 {
-        LANES_TOP + LANE * self.report.nodes.len() as f64
+        LANES_TOP + LANE_HEIGHT * self.report.nodes.len() as f64
     }
 
     fn throughput_panel(&self) -> Panel {
-        let top = self.lanes_bottom() + GAP;
+        let top = self.lanes_bottom() + PANEL_GAP;
         Panel { top, bottom: top + THROUGHPUT_HEIGHT }
     }
 
     fn latency_panel(&self) -> Panel {
-        let top = self.throughput_panel().bottom + GAP;
+        let top = self.throughput_panel().bottom + PANEL_GAP;
         Panel { top, bottom: top + LATENCY_HEIGHT }
     }
 
@@ -127,18 +127,18 @@ impl Chart<'_> {
              <rect width=\"7\" height=\"7\" class=\"failed-ground\"/><line x1=\"0\" y1=\"0\" x2=\"0\" y2=\"7\" class=\"failed-line\"/>\
              </pattern></defs>"
         ));
-        self.lanes();
-        self.legend();
-        self.bands();
-        self.throughput();
-        self.latency();
-        self.marks();
-        self.time_axis();
+        self.draw_lanes();
+        self.draw_legend();
+        self.draw_failure_bands();
+        self.draw_throughput();
+        self.draw_latency();
+        self.draw_markers();
+        self.draw_time_axis();
         self.svg.push_str("</svg>\n");
     }
 
     /// Draws a band for each failure. Call this before drawing the curves so that they appear on top.
-    fn bands(&mut self) {
+    fn draw_failure_bands(&mut self) {
         for failure in &self.report.failures {
             let (from, until) = (failure.from_s, failure.until_s.unwrap_or(self.end_s));
             let role = if failure.was_coordinator { ", the coordinator," } else { "" };
@@ -149,7 +149,7 @@ impl Chart<'_> {
         }
     }
 
-    fn throughput(&mut self) {
+    fn draw_throughput(&mut self) {
         let panel = self.throughput_panel();
         let timeline = self.report.timeline.clone();
         let highest = timeline.iter().map(|second| second.completed).max().unwrap_or(0).max(1);
@@ -157,22 +157,22 @@ impl Chart<'_> {
         let top = round_up(highest as f64 * 1.15);
         self.text(LEFT, panel.top - 12.0, "title", "Answers a second, in the colours of the nodes");
         for step in 0..=4 {
-            let share = f64::from(step) / 4.0;
-            let y = panel.y(share);
+            let fraction = f64::from(step) / 4.0;
+            let y = panel.y(fraction);
             self.line((LEFT, y), (RIGHT, y), "grid");
-            self.text(LEFT - 6.0, y + 4.0, "tick end", &short_number(top * share));
+            self.text(LEFT - 6.0, y + 4.0, "tick end", &format_tick(top * fraction));
         }
         let nodes: Vec<NodeId> = self.report.nodes.iter().map(|row| row.node).collect();
         for second in &timeline {
             let (left, right) = (self.x(second.t as f64) + 0.5, self.x(second.t as f64 + 1.0) - 0.5);
-            let mut below = 0.0;
+            let mut stacked = 0.0;
             for (position, node) in nodes.iter().enumerate() {
                 let count = second.by_node.get(node).copied().unwrap_or(0) as f64;
                 if count > 0.0 {
-                    let (low, high) = (panel.y(below / top), panel.y((below + count) / top));
+                    let (low, high) = (panel.y(stacked / top), panel.y((stacked + count) / top));
                     let title = format!("second {}: node {node} answered {count}", second.t);
-                    self.rectangle([left, high, right, low], &format!("fill=\"{}\"", node_colour(position)), &title);
-                    below += count;
+                    self.rectangle([left, high, right, low], &format!("fill=\"{}\"", node_color(position)), &title);
+                    stacked += count;
                 }
             }
             if second.failed > 0 {
@@ -182,13 +182,13 @@ impl Chart<'_> {
         }
     }
 
-    fn latency(&mut self) {
+    fn draw_latency(&mut self) {
         let panel = self.latency_panel();
         let timeline = self.report.timeline.clone();
         let highest = timeline.iter().filter_map(|second| second.max).fold(10.0, f64::max);
         let lowest = timeline.iter().filter_map(|second| second.p50).fold(highest, f64::min);
         let (low, high) = (lowest.max(0.1).log10().floor(), highest.log10().ceil());
-        let share = |ms: f64| (ms.max(0.1).log10() - low) / (high - low).max(1.0);
+        let to_fraction = |ms: f64| (ms.max(0.1).log10() - low) / (high - low).max(1.0);
         self.text(
             LEFT,
             panel.top - 12.0,
@@ -198,9 +198,9 @@ impl Chart<'_> {
         for decade in low as i32..=high as i32 {
             let y = panel.y((f64::from(decade) - low) / (high - low).max(1.0));
             self.line((LEFT, y), (RIGHT, y), "grid");
-            self.text(LEFT - 6.0, y + 4.0, "tick end", &short_number(10f64.powi(decade)));
+            self.text(LEFT - 6.0, y + 4.0, "tick end", &format_tick(10f64.powi(decade)));
         }
-        type Pick = fn(&crate::statistics::Second) -> Option<f64>;
+        type Pick = fn(&crate::statistics::TimelineBucket) -> Option<f64>;
         let curves: [(Pick, &str, &str); 3] = [
             (|second| second.max, "curve longest", "slowest"),
             (|second| second.p50, "curve median", "typical"),
@@ -208,12 +208,12 @@ impl Chart<'_> {
         ];
         for (position, (pick, class, name)) in curves.into_iter().enumerate() {
             // Break the curve at seconds with no responses.
-            for stretch in timeline.split(|second| pick(second).is_none()).filter(|stretch| !stretch.is_empty()) {
-                let points: Vec<String> = stretch
+            for segment in timeline.split(|second| pick(second).is_none()).filter(|segment| !segment.is_empty()) {
+                let points: Vec<String> = segment
                     .iter()
                     .filter_map(|second| {
                         let x = self.x(second.t as f64 + 0.5);
-                        pick(second).map(|ms| format!("{x:.1},{:.1}", panel.y(share(ms))))
+                        pick(second).map(|ms| format!("{x:.1},{:.1}", panel.y(to_fraction(ms))))
                     })
                     .collect();
                 self.add(format_args!("<polyline points=\"{}\" class=\"{class}\"/>", points.join(" ")));
@@ -230,16 +230,16 @@ impl Chart<'_> {
         }
     }
 
-    fn lanes(&mut self) {
+    fn draw_lanes(&mut self) {
         self.text(LEFT, LANES_TOP - 30.0, "title", "The nodes");
         let report = self.report;
         for (position, row) in report.nodes.iter().enumerate() {
             let node = row.node;
-            let top = LANES_TOP + LANE * position as f64;
-            let (upper, lower) = (top + 2.0, top + LANE - 4.0);
+            let top = LANES_TOP + LANE_HEIGHT * position as f64;
+            let (upper, lower) = (top + 2.0, top + LANE_HEIGHT - 4.0);
             self.text(LEFT - 8.0, top + 18.0, "name end", &format!("node {node}"));
-            self.text(RIGHT + 8.0, top + 18.0, "name", &plural(row.answers, "answer"));
-            let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_colour(position));
+            self.text(RIGHT + 8.0, top + 18.0, "name", &format_count(row.answers, "answer"));
+            let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_color(position));
             self.rectangle([LEFT, upper, RIGHT, lower], &attributes, &format!("node {node} works"));
             for failure in report.failures.iter().filter(|failure| failure.node == node) {
                 let until = failure.until_s.unwrap_or(self.end_s);
@@ -252,10 +252,10 @@ impl Chart<'_> {
                     self.text((left + right) / 2.0, top + 17.0, "on-hatch middle", &length);
                 }
                 let title = format!("node {node} caught up for {:.0} ms", (active - until) * 1000.0);
-                let caught_up = [right, upper, self.x(active).max(right + 3.0), lower];
-                self.rectangle(caught_up, "class=\"recovering\"", &title);
+                let recovery_rect = [right, upper, self.x(active).max(right + 3.0), lower];
+                self.rectangle(recovery_rect, "class=\"recovering\"", &title);
             }
-            for (from, until) in self.times_as_coordinator(node) {
+            for (from, until) in self.coordinator_spans(node) {
                 let (left, right) = (self.x(from), self.x(until));
                 let title = format!("node {node} is the coordinator");
                 self.rectangle([left, lower - 5.0, right, lower], "class=\"reign\"", &title);
@@ -267,7 +267,7 @@ impl Chart<'_> {
     }
 
     /// Draws the legend for the node lanes.
-    fn legend(&mut self) {
+    fn draw_legend(&mut self) {
         let (upper, lower) = (LANES_TOP - 20.0, LANES_TOP - 9.0);
         let entries = [
             ("class=\"reign\"", "coordinator: gives out the work", 5.0, 200.0),
@@ -275,9 +275,9 @@ impl Chart<'_> {
             ("class=\"recovering\"", "back, catches up on what it missed", 11.0, 225.0),
         ];
         let mut x = LEFT;
-        for (attributes, meaning, height, width) in entries {
+        for (attributes, label, height, width) in entries {
             self.rectangle([x, lower - height, x + 18.0, lower], attributes, "");
-            self.text(x + 24.0, lower - 1.0, "tick", meaning);
+            self.text(x + 24.0, lower - 1.0, "tick", label);
             x += width + 24.0;
         }
         self.line((x + 5.0, upper), (x + 5.0, lower), "election");
@@ -286,29 +286,29 @@ impl Chart<'_> {
 
     /// Returns the spans in which a node was coordinator: from each election it won until the next election, excluding
     /// its downtime. A coordinator that was not replaced resumes after recovery.
-    fn times_as_coordinator(&self, node: NodeId) -> Vec<(f64, f64)> {
+    fn coordinator_spans(&self, node: NodeId) -> Vec<(f64, f64)> {
         let elections = &self.report.elections;
         let won = elections.iter().enumerate().filter(|(_, election)| election.coordinator() == node);
-        let mut times_as_coordinator = Vec::new();
+        let mut spans = Vec::new();
         for (position, election) in won {
             let mut from = election.at_s;
             let until = elections.get(position + 1).map_or(self.end_s, |next| next.at_s);
             for failure in self.report.failures.iter().filter(|failure| failure.node == node) {
-                let back = failure.active_again_s.unwrap_or(self.end_s);
-                if back > from && failure.from_s < until {
-                    times_as_coordinator.push((from, failure.from_s));
-                    from = back;
+                let recovered_at = failure.active_again_s.unwrap_or(self.end_s);
+                if recovered_at > from && failure.from_s < until {
+                    spans.push((from, failure.from_s));
+                    from = recovered_at;
                 }
             }
-            times_as_coordinator.push((from, until));
+            spans.push((from, until));
         }
-        times_as_coordinator.retain(|(from, until)| from < until);
-        times_as_coordinator
+        spans.retain(|(from, until)| from < until);
+        spans
     }
 
     /// Draws a label for each failure and a line for each election. Call this after drawing the curves so that the
     /// markers appear on top.
-    fn marks(&mut self) {
+    fn draw_markers(&mut self) {
         let top = self.throughput_panel().top;
         for failure in &self.report.failures {
             self.text(
@@ -328,14 +328,14 @@ impl Chart<'_> {
         }
     }
 
-    fn time_axis(&mut self) {
+    fn draw_time_axis(&mut self) {
         let bottom = self.latency_panel().bottom;
         let step = round_up(self.end_s / 12.0).max(1.0);
         let mut at = 0.0;
         while at <= self.end_s {
             let x = self.x(at);
             self.line((x, bottom), (x, bottom + 5.0), "axis");
-            self.text(x, bottom + 19.0, "tick middle", &short_number(at));
+            self.text(x, bottom + 19.0, "tick middle", &format_tick(at));
             at += step;
         }
         self.line((LEFT, bottom), (RIGHT, bottom), "axis");
@@ -353,7 +353,7 @@ fn round_up(value: f64) -> f64 {
     steps.iter().map(|step| step * power).find(|round| *round >= value * 0.999_999).unwrap_or(power * 10.0)
 }
 
-fn short_number(value: f64) -> String {
+fn format_tick(value: f64) -> String {
     if value.fract().abs() < 1e-9 { format!("{value:.0}") } else { format!("{value:.1}") }
 }
 
@@ -375,11 +375,11 @@ pub fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::fixed;
+    use crate::report::tests::sample_report;
 
     #[test]
-    fn the_drawing_marks_each_failure_and_election_and_closes_its_elements() {
-        let svg = chart(&fixed());
+    fn chart_marks_failures_and_elections_and_is_well_formed() {
+        let svg = render_chart(&sample_report());
         assert_eq!(svg.matches("class=\"band\"").count(), 2, "one band in each panel");
         // One line in each of the three panels, plus one in the legend. The first election precedes the load and has no
         // line.
@@ -389,27 +389,29 @@ mod tests {
             let opened = svg.matches(&format!("<{element} ")).count();
             let closed = svg.matches(&format!("</{element}>")).count();
             // The rectangle inside the pattern is self-closing.
-            let closes_itself = usize::from(element == "rect");
-            assert_eq!(opened, closed + closes_itself, "{element}");
+            let self_closing = usize::from(element == "rect");
+            assert_eq!(opened, closed + self_closing, "{element}");
         }
         assert!(!svg.contains("NaN") && !svg.contains("inf"));
-        assert!(picture(&fixed()).lines().nth(1) == Some("<style>"), "the file has its colours with it");
+        assert!(
+            render_svg_file(&sample_report()).lines().nth(1) == Some("<style>"),
+            "the file has its colours with it"
+        );
     }
 
     #[test]
-    fn a_run_without_answers_can_be_drawn() {
-        let mut report = fixed();
+    fn empty_run_renders_without_nan() {
+        let mut report = sample_report();
         (report.timeline, report.failures, report.elections) = (vec![], vec![], vec![]);
-        assert!(!chart(&report).contains("NaN"));
+        assert!(!render_chart(&report).contains("NaN"));
     }
 
     #[test]
-    fn a_coordinator_without_a_successor_leads_again_after_its_recovery() {
-        let mut report = fixed();
+    fn unreplaced_coordinator_resumes_after_recovery() {
+        let mut report = sample_report();
         report.elections.truncate(1);
-        let times_as_coordinator =
-            Chart { report: &report, end_s: 6.0, svg: String::new() }.times_as_coordinator(NodeId(1));
-        assert_eq!(times_as_coordinator, [(-0.4, 2.0), (4.14, 6.0)]);
+        let spans = Chart { report: &report, end_s: 6.0, svg: String::new() }.coordinator_spans(NodeId(1));
+        assert_eq!(spans, [(-0.4, 2.0), (4.14, 6.0)]);
     }
 
     #[test]

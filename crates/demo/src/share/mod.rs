@@ -16,65 +16,65 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use futures::StreamExt;
 use image_cloud_base::id::{NodeId, RequestId, UserId};
-use image_cloud_base::identity::Released;
-use image_cloud_base::protocol::job::SealForm;
+use image_cloud_base::identity::ViewKey;
+use image_cloud_base::protocol::job::SealFormat;
 use image_cloud_base::protocol::sharing::Registration;
 use image_cloud_base::time::now;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::{self, Sharing, ViewAnswer};
-use image_cloud_client::{Attempt, Cluster, PlacedBy, SealedFile, Signer, Work};
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::{self, ShareOptions, ViewOutcome};
+use image_cloud_client::{Attempt, Cluster, JobSpec, PlacedBy, SealedFile, Signer};
 use image_cloud_image::{DataKey, Limits};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::images::Picture;
-use crate::record::{Kind, Refused};
-use crate::request_plan::Planned;
-use crate::verifier::same_bytes;
-use plan::{SharePlan, Shelf};
-use reconcile::{Account, Asked, RightsProof};
+use crate::images::InputImage;
+use crate::record::{RequestError, RequestKind};
+use crate::request_plan::PlannedRequest;
+use crate::verifier::compare_bytes;
+use plan::{ImageSelector, SharePlan};
+use reconcile::{ImageAccounting, RightsProof, ViewOutcomes};
 
 /// Number of concurrent requests per client.
-pub const LANES: u32 = 4;
+pub const REQUESTS_IN_FLIGHT_PER_CLIENT: u32 = 4;
 /// Concurrency limit for setup and verification calls.
-const CALLS_IN_FLIGHT: usize = 16;
-const INVITED_FOR_MS: u64 = 60_000;
+const MAX_CONCURRENT_CALLS: usize = 16;
+const INVITATION_TTL_MS: u64 = 60_000;
 /// How long a recipient waits for another client to seal the first image.
-const FIRST_PICTURE_TIMEOUT: Duration = Duration::from_secs(30);
+const FIRST_IMAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request with an unknown outcome is retried after the run.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between those retries.
-const SETTLE_PAUSE: Duration = Duration::from_millis(200);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// State shared by all clients in an `--op share` run.
-pub struct Share {
+pub struct ShareWorkload {
     plan: SharePlan,
     cluster: Cluster,
     /// One user per client.
     users: Vec<Arc<Signer>>,
-    pictures: Vec<Picture>,
-    state: Mutex<State>,
+    originals: Vec<InputImage>,
+    state: Mutex<WorkloadState>,
     /// Number of images sealed so far. Recipients with no image to open wait for it to change.
-    sealed: watch::Sender<usize>,
+    sealed_count: watch::Sender<usize>,
 }
 
-struct State {
-    shelf: Shelf,
+struct WorkloadState {
+    selector: ImageSelector,
     /// Sealed images by index.
-    images: BTreeMap<u32, Arc<Image>>,
+    images: BTreeMap<u32, Arc<SharedImage>>,
     /// Outcomes of view requests, keyed by image and then by client.
-    asked: BTreeMap<u32, BTreeMap<u32, Asked>>,
+    outcomes: BTreeMap<u32, BTreeMap<u32, ViewOutcomes>>,
 }
 
-struct Image {
+struct SharedImage {
     file: SealedFile,
-    picture: Picture,
+    original: InputImage,
 }
 
 /// The response to one workload request.
-pub struct Answered {
+pub struct WorkloadResponse {
     /// The request kind. For a view, also indicates whether it was denied.
-    pub kind: Kind,
+    pub kind: RequestKind,
     pub node: NodeId,
     /// Processing time reported by the node, or zero if it reported none.
     pub job_time: Duration,
@@ -84,36 +84,49 @@ pub struct Answered {
     pub bytes_out: u64,
     pub attempts: Vec<Attempt>,
     /// The data to verify, or `None` if the view was denied.
-    pub check: Option<ToCheck>,
+    pub check: Option<VerificationInput>,
 }
 
 /// A sealed image and the original that it must contain.
-pub struct ToCheck {
+pub struct VerificationInput {
     pub sealed: Bytes,
-    pub picture: Picture,
-    pub work: Work,
+    pub picture: InputImage,
+    pub work: JobSpec,
     /// The key released to the recipient. `None` for a newly sealed image, which is verified with the cluster key.
     pub key: Option<DataKey>,
 }
 
-impl Share {
+impl ShareWorkload {
     /// Registers one user per client.
-    pub async fn begin(plan: SharePlan, cluster: Cluster, pictures: Vec<Picture>, run_id: &str) -> Result<Share> {
-        let about = cluster.identity().await.context("the cluster does not say who it is")?;
-        let registering = (0..plan.clients).map(async |number| {
-            let signer = Signer::fresh(about.cluster_id)?;
-            let name = format!("demo-{run_id}-{}", number + 1);
-            let registered = register(&cluster, &signer, &name, about.needs_invitation).await;
-            registered.with_context(|| format!("cannot register user {name}"))?;
+    pub async fn setup(
+        plan: SharePlan,
+        cluster: Cluster,
+        originals: Vec<InputImage>,
+        run_id: &str,
+    ) -> Result<ShareWorkload> {
+        let identity = cluster.identity().await.context("the cluster does not say who it is")?;
+        let registrations = (0..plan.clients).map(async |client| {
+            let signer = Signer::generate(identity.cluster_id)?;
+            let name = format!("demo-{run_id}-{}", client + 1);
+            let result = register(&cluster, &signer, &name, identity.needs_invitation).await;
+            result.with_context(|| format!("cannot register user {name}"))?;
             anyhow::Ok(Arc::new(signer))
         });
-        let users: Vec<_> = futures::stream::iter(registering).buffered(CALLS_IN_FLIGHT).collect().await;
+        let users: Vec<_> = futures::stream::iter(registrations).buffered(MAX_CONCURRENT_CALLS).collect().await;
         let users = users.into_iter().collect::<Result<Vec<_>>>()?;
-        let state = State { shelf: Shelf::new(plan), images: BTreeMap::new(), asked: BTreeMap::new() };
-        Ok(Share { plan, cluster, users, pictures, state: Mutex::new(state), sealed: watch::Sender::new(0) })
+        let state =
+            WorkloadState { selector: ImageSelector::new(plan), images: BTreeMap::new(), outcomes: BTreeMap::new() };
+        Ok(ShareWorkload {
+            plan,
+            cluster,
+            users,
+            originals,
+            state: Mutex::new(state),
+            sealed_count: watch::Sender::new(0),
+        })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, WorkloadState> {
         self.state.lock()
     }
 
@@ -121,231 +134,255 @@ impl Share {
     ///
     /// # Errors
     /// Fails if no image is sealed before the timeout.
-    pub async fn next(&self, client: u32, turn: u32) -> Result<Next, Refused> {
-        if let Some(image) = self.plan.sealed_by(client, turn) {
-            return Ok(Next::Seal(image));
+    pub async fn next(&self, client: u32, request_index: u32) -> Result<ShareOperation, RequestError> {
+        if let Some(image) = self.plan.sealed_by(client, request_index) {
+            return Ok(ShareOperation::Seal(image));
         }
-        let mut sealed = self.sealed.subscribe();
-        let waiting = async {
+        let mut sealed_count = self.sealed_count.subscribe();
+        let wait_for_image = async {
             loop {
-                sealed.mark_unchanged();
-                if let Some(image) = self.state().shelf.next(client, turn) {
+                sealed_count.mark_unchanged();
+                if let Some(image) = self.state().selector.next(client, request_index) {
                     return image;
                 }
                 // `self` owns the sender, so the channel stays open.
-                let _ = sealed.changed().await;
+                let _ = sealed_count.changed().await;
             }
         };
-        let image = tokio::time::timeout(FIRST_PICTURE_TIMEOUT, waiting).await.map_err(|_| Refused {
+        let image = tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await.map_err(|_| RequestError {
             reason: "no_picture".to_owned(),
-            detail: format!("nobody had locked a picture for it within {} s", FIRST_PICTURE_TIMEOUT.as_secs()),
+            detail: format!("nobody had locked a picture for it within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
             attempts: Vec::new(),
         })?;
-        Ok(Next::View(image))
+        Ok(ShareOperation::View(image))
     }
 
-    /// Sends the request chosen by [`next`](Share::next).
+    /// Sends the request chosen by [`next`](ShareWorkload::next).
     ///
     /// # Errors
     /// Fails if the response is missing or invalid.
-    pub async fn send(&self, next: Next, planned: &Planned) -> Result<Answered, Refused> {
-        match next {
-            Next::Seal(image) => self.seal(image, planned).await,
-            Next::View(image) => self.view(image, planned).await,
+    pub async fn send(
+        &self,
+        operation: ShareOperation,
+        planned: &PlannedRequest,
+    ) -> Result<WorkloadResponse, RequestError> {
+        match operation {
+            ShareOperation::Seal(image) => self.seal(image, planned).await,
+            ShareOperation::View(image) => self.view(image, planned).await,
         }
     }
 
-    async fn seal(&self, number: u32, planned: &Planned) -> Result<Answered, Refused> {
-        let picture = &self.pictures[planned.picture];
-        let owner = &self.users[self.plan.owner(number) as usize];
-        let rights = self.plan.rights(number);
-        let to: Vec<(String, u64)> =
-            rights.iter().map(|(reader, views)| (self.user(*reader).to_string(), *views)).collect();
-        let (original, sharing) = ((&*picture.name, picture.bytes.clone()), Sharing { to, ..Sharing::default() });
-        let answer =
-            sharing::lock(&self.cluster, owner, original, &sharing, planned.id).await.map_err(Refused::from)?;
-        let file = SealedFile::of(answer.image.clone(), Limits::default()).map_err(|error| Refused {
+    async fn seal(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, RequestError> {
+        let original = &self.originals[planned.picture];
+        let owner = &self.users[self.plan.owner(image_index) as usize];
+        let rights = self.plan.rights(image_index);
+        let recipients: Vec<(String, u64)> =
+            rights.iter().map(|(recipient, views)| (self.user(*recipient).to_string(), *views)).collect();
+        let (input, options) =
+            ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
+        let response = sharing::seal_on_node(&self.cluster, owner, input, &options, planned.id)
+            .await
+            .map_err(RequestError::from)?;
+        let file = SealedFile::parse(response.image.clone(), Limits::default()).map_err(|error| RequestError {
             reason: "bad_answer".to_owned(),
             detail: format!("the locked picture has no header: {error}"),
-            attempts: answer.attempts.clone(),
+            attempts: response.attempts.clone(),
         })?;
         {
             let mut state = self.state();
-            state.images.insert(number, Arc::new(Image { file, picture: picture.clone() }));
-            state.shelf.add(number);
+            state.images.insert(image_index, Arc::new(SharedImage { file, original: original.clone() }));
+            state.selector.add(image_index);
         }
-        self.sealed.send_modify(|count| *count += 1);
-        Ok(Answered {
-            kind: Kind::Seal,
-            node: answer.node,
-            job_time: answer.job_time,
-            bytes_in: picture.bytes.len() as u64,
-            bytes_out: answer.image.len() as u64,
-            attempts: answer.attempts,
-            check: Some(ToCheck {
-                sealed: answer.image,
-                picture: picture.clone(),
-                work: Work::Seal(SealForm::Compact),
+        self.sealed_count.send_modify(|count| *count += 1);
+        Ok(WorkloadResponse {
+            kind: RequestKind::Seal,
+            node: response.node,
+            job_time: response.job_time,
+            bytes_in: original.bytes.len() as u64,
+            bytes_out: response.image.len() as u64,
+            attempts: response.attempts,
+            check: Some(VerificationInput {
+                sealed: response.image,
+                picture: original.clone(),
+                work: JobSpec::Seal(SealFormat::Compact),
                 key: None,
             }),
         })
     }
 
-    async fn view(&self, number: u32, planned: &Planned) -> Result<Answered, Refused> {
-        let Some(image) = self.state().images.get(&number).cloned() else {
+    async fn view(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, RequestError> {
+        let Some(image) = self.state().images.get(&image_index).cloned() else {
             unreachable!("an image is on the shelf only when it is here")
         };
-        self.update_asked(number, planned.client, |asked| {
-            asked.unknown.insert(planned.id);
+        self.update_outcomes(image_index, planned.client, |outcome| {
+            outcome.unknown.insert(planned.id);
         });
-        let reader = &self.users[planned.client as usize];
-        let began = now();
-        let secret = std::iter::once(reader.secret());
-        let (route, result) = sharing::ask(&self.cluster, reader, secret, &image.file, planned.id).await;
-        let took = now().since(began);
+        let recipient = &self.users[planned.client as usize];
+        let start = now();
+        let secret = std::iter::once(recipient.secret());
+        let (route, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, planned.id).await;
+        let elapsed = now().since(start);
         let node = route.last().copied().flatten();
-        let attempts = attempts(&route, took);
-        let refused = |reason: String, detail: String| Refused { reason, detail, attempts: attempts.clone() };
+        let attempts = attempts_from_route(&route, elapsed);
+        let failure = |reason: String, detail: String| RequestError { reason, detail, attempts: attempts.clone() };
         let header_bytes = image.file.header.as_bytes().len() as u64;
         let (kind, bytes_out, check) = match result {
-            Ok(ViewAnswer::Released(answer, released)) => {
-                self.note_release(number, planned.client, planned.id);
-                if released.name != image.picture.name {
-                    return Err(refused("wrong_answer".to_owned(), "the key came with another name".to_owned()));
+            Ok(ViewOutcome::Released(response, view_key)) => {
+                self.record_release(image_index, planned.client, planned.id);
+                if view_key.name != image.original.name {
+                    return Err(failure("wrong_answer".to_owned(), "the key came with another name".to_owned()));
                 }
-                (Kind::View, answer.key.map_or(0, |key| key.len() as u64), Some(to_check(&image, &released)))
+                (
+                    RequestKind::View,
+                    response.key.map_or(0, |key| key.len() as u64),
+                    Some(verification_input(&image, &view_key)),
+                )
             }
-            Ok(ViewAnswer::Denied(why)) => {
-                self.note_denial(number, planned.client, planned.id);
-                (Kind::Refusal, why.reason().len() as u64, None)
+            Ok(ViewOutcome::Denied(denial)) => {
+                self.record_denial(image_index, planned.client, planned.id);
+                (RequestKind::Refusal, denial.reason().len() as u64, None)
             }
             // The outcome stays unknown, so the request is retried after the run.
-            Err(error) => return Err(refused(error.code(), error.to_string())),
+            Err(error) => return Err(failure(error.code(), error.to_string())),
         };
         let node =
-            node.ok_or_else(|| refused("bad_answer".to_owned(), "no node is known by that address".to_owned()))?;
-        Ok(Answered { kind, node, job_time: Duration::ZERO, bytes_in: header_bytes, bytes_out, attempts, check })
+            node.ok_or_else(|| failure("bad_answer".to_owned(), "no node is known by that address".to_owned()))?;
+        Ok(WorkloadResponse {
+            kind,
+            node,
+            job_time: Duration::ZERO,
+            bytes_in: header_bytes,
+            bytes_out,
+            attempts,
+            check,
+        })
     }
 
     fn user(&self, client: u32) -> UserId {
         self.users[client as usize].user
     }
 
-    fn update_asked(&self, image: u32, client: u32, change: impl FnOnce(&mut Asked)) {
-        change(self.state().asked.entry(image).or_default().entry(client).or_default());
+    fn update_outcomes(&self, image: u32, client: u32, update: impl FnOnce(&mut ViewOutcomes)) {
+        update(self.state().outcomes.entry(image).or_default().entry(client).or_default());
     }
 
-    fn note_release(&self, image: u32, client: u32, id: RequestId) {
-        self.update_asked(image, client, |asked| {
-            asked.unknown.remove(&id);
-            asked.released.insert(id);
+    fn record_release(&self, image: u32, client: u32, id: RequestId) {
+        self.update_outcomes(image, client, |outcome| {
+            outcome.unknown.remove(&id);
+            outcome.released.insert(id);
         });
     }
 
-    fn note_denial(&self, image: u32, client: u32, id: RequestId) {
-        self.update_asked(image, client, |asked| {
-            asked.unknown.remove(&id);
-            asked.denied += 1;
+    fn record_denial(&self, image: u32, client: u32, id: RequestId) {
+        self.update_outcomes(image, client, |outcome| {
+            outcome.unknown.remove(&id);
+            outcome.denied += 1;
         });
     }
 
     /// Retries requests with unknown outcomes under their original IDs. The cluster deduplicates by ID, so no view is
     /// spent twice.
-    async fn settle(&self) {
+    async fn resolve_unknown_outcomes(&self) {
         let unknown: Vec<(u32, u32, RequestId)> = {
             let state = self.state();
-            let of_image = |(image, readers): (&u32, &BTreeMap<u32, Asked>)| {
+            let unknown_for_image = |(image, recipients): (&u32, &BTreeMap<u32, ViewOutcomes>)| {
                 let image = *image;
-                let of_reader = move |(client, asked): (&u32, &Asked)| {
-                    asked.unknown.iter().map(|id| (image, *client, *id)).collect::<Vec<_>>()
+                let unknown_for_client = move |(client, outcome): (&u32, &ViewOutcomes)| {
+                    outcome.unknown.iter().map(|id| (image, *client, *id)).collect::<Vec<_>>()
                 };
-                readers.iter().flat_map(of_reader).collect::<Vec<_>>()
+                recipients.iter().flat_map(unknown_for_client).collect::<Vec<_>>()
             };
-            state.asked.iter().flat_map(of_image).collect()
+            state.outcomes.iter().flat_map(unknown_for_image).collect()
         };
-        let end = now() + SETTLE_TIMEOUT;
-        let settling = unknown.into_iter().map(async |(number, client, id)| {
-            let Some(image) = self.state().images.get(&number).cloned() else { return };
-            let reader = &self.users[client as usize];
+        let deadline = now() + RESOLVE_TIMEOUT;
+        let retries = unknown.into_iter().map(async |(image_index, client, id)| {
+            let Some(image) = self.state().images.get(&image_index).cloned() else { return };
+            let recipient = &self.users[client as usize];
             loop {
-                let secret = std::iter::once(reader.secret());
-                match sharing::ask(&self.cluster, reader, secret, &image.file, id).await.1 {
-                    Ok(ViewAnswer::Released(_, released)) => {
+                let secret = std::iter::once(recipient.secret());
+                match sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await.1 {
+                    Ok(ViewOutcome::Released(_, view_key)) => {
                         // Count the key as released only if it unseals the image.
-                        let open = tokio::task::spawn_blocking(move || {
-                            let opened = image.file.open(&released).map_err(|error| error.to_string())?;
-                            same_bytes(&opened, &image.picture.bytes)
+                        let verify_task = tokio::task::spawn_blocking(move || {
+                            let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
+                            compare_bytes(&plaintext, &image.original.bytes)
                         });
-                        if matches!(open.await, Ok(Ok(()))) {
-                            self.note_release(number, client, id);
+                        if matches!(verify_task.await, Ok(Ok(()))) {
+                            self.record_release(image_index, client, id);
                         }
                         return;
                     }
-                    Ok(ViewAnswer::Denied(_)) => return self.note_denial(number, client, id),
-                    Err(_) if now() < end => tokio::time::sleep(SETTLE_PAUSE).await,
+                    Ok(ViewOutcome::Denied(_)) => return self.record_denial(image_index, client, id),
+                    Err(_) if now() < deadline => tokio::time::sleep(RESOLVE_RETRY_DELAY).await,
                     Err(_) => return,
                 }
             }
         });
-        futures::stream::iter(settling).buffer_unordered(CALLS_IN_FLIGHT).collect::<()>().await;
+        futures::stream::iter(retries).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<()>().await;
     }
 
     /// Fetches each image's audit report as its owner and reconciles it with the recipients' outcomes.
     pub async fn prove(&self) -> RightsProof {
-        self.settle().await;
-        let (images, mut asked) = {
+        self.resolve_unknown_outcomes().await;
+        let (images, mut outcomes) = {
             let mut state = self.state();
-            (state.images.clone(), std::mem::take(&mut state.asked))
+            (state.images.clone(), std::mem::take(&mut state.outcomes))
         };
-        let fetching = images.into_iter().map(async |(number, image)| {
-            let owner = &self.users[self.plan.owner(number) as usize];
-            let told = match self.cluster.told(owner, &image.file).await {
-                Ok(told) => told.ok_or_else(|| "the cluster does not know the signer as the owner".to_owned()),
+        let fetches = images.into_iter().map(async |(image_index, image)| {
+            let owner = &self.users[self.plan.owner(image_index) as usize];
+            let report = match self.cluster.audit_report(owner, &image.file).await {
+                Ok(report) => report.ok_or_else(|| "the cluster does not know the signer as the owner".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
-            (number, told)
+            (image_index, report)
         });
-        let told: Vec<_> = futures::stream::iter(fetching).buffered(CALLS_IN_FLIGHT).collect().await;
-        let accounts: Vec<Account> = told
+        let reports: Vec<_> = futures::stream::iter(fetches).buffered(MAX_CONCURRENT_CALLS).collect().await;
+        let accounts: Vec<ImageAccounting> = reports
             .into_iter()
-            .map(|(number, told)| {
-                let by_user = |(client, asked)| (self.user(client), asked);
-                let given = self.plan.rights(number).into_iter().map(|(client, views)| (self.user(client), views));
-                let asked = asked.remove(&number).unwrap_or_default();
-                Account { number, given: given.collect(), asked: asked.into_iter().map(by_user).collect(), told }
+            .map(|(image_index, report)| {
+                let by_user = |(client, outcome)| (self.user(client), outcome);
+                let granted =
+                    self.plan.rights(image_index).into_iter().map(|(client, views)| (self.user(client), views));
+                let outcome = outcomes.remove(&image_index).unwrap_or_default();
+                ImageAccounting {
+                    number: image_index,
+                    given: granted.collect(),
+                    asked: outcome.into_iter().map(by_user).collect(),
+                    told: report,
+                }
             })
             .collect();
-        RightsProof::of(&accounts)
+        RightsProof::from_accounts(&accounts)
     }
 }
 
 /// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum ShareOperation {
     /// Seals the image with this index.
     Seal(u32),
     /// Requests a view of the image with this index.
     View(u32),
 }
 
-fn to_check(image: &Image, released: &Released) -> ToCheck {
-    ToCheck {
+fn verification_input(image: &SharedImage, view_key: &ViewKey) -> VerificationInput {
+    VerificationInput {
         sealed: image.file.bytes.clone(),
-        picture: image.picture.clone(),
-        work: Work::Seal(SealForm::Compact),
-        key: Some(DataKey(released.data_key)),
+        picture: image.original.clone(),
+        work: JobSpec::Seal(SealFormat::Compact),
+        key: Some(DataKey(view_key.data_key)),
     }
 }
 
 /// Converts a request's route into attempts. Every node but the last either redirected the request or did not respond.
-fn attempts(route: &[Option<NodeId>], took: Duration) -> Vec<Attempt> {
+fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<Attempt> {
     let last = route.len().saturating_sub(1);
-    let attempt = |(place, node): (usize, &Option<NodeId>)| Attempt {
+    let attempt = |(index, node): (usize, &Option<NodeId>)| Attempt {
         node: *node,
         placed_by: PlacedBy::Client,
-        took: if place == last { took } else { Duration::ZERO },
+        took: if index == last { elapsed } else { Duration::ZERO },
         announce: Duration::ZERO,
-        failure: (place < last).then(|| "asked_again".to_owned()),
+        failure: (index < last).then(|| "asked_again".to_owned()),
     };
     route.iter().enumerate().map(attempt).collect()
 }
@@ -353,10 +390,10 @@ fn attempts(route: &[Option<NodeId>], took: Duration) -> Vec<Attempt> {
 /// Registers the signer as a user, first creating an invitation with the admin token if the cluster requires one.
 async fn register(cluster: &Cluster, signer: &Signer, name: &str, needs_invitation: bool) -> Result<()> {
     let invitation = match needs_invitation {
-        true => Some(cluster.invite(fresh_id(), INVITED_FOR_MS, None).await?.invitation),
+        true => Some(cluster.invite(new_request_id(), INVITATION_TTL_MS, None).await?.invitation),
         false => None,
     };
     let registration = Registration { name: name.to_owned(), keys: signer.keys(), invitation };
-    cluster.register(signer, fresh_id(), &registration).await?;
+    cluster.register(signer, new_request_id(), &registration).await?;
     Ok(())
 }

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 const MAX_IMAGES_PER_OWNER: u32 = 20;
-const MAX_READERS: u32 = 16;
+const MAX_RECIPIENTS: u32 = 16;
 /// Each recipient gets between one and this many views of an image.
 const MAX_VIEWS: u64 = 5;
 /// Requests that a recipient sends per granted view before moving to the next image. The excess requests must be
 /// denied.
 const ATTEMPTS_PER_VIEW: u64 = 2;
 /// About one in this many requests targets an image that the client has no right to view.
-const UNAUTHORIZED_EVERY: u64 = 10;
+const UNAUTHORIZED_ONE_IN: u64 = 10;
 
 /// The workload plan for a run. Every client is a user, and the first few also own images.
 #[derive(Clone, Copy, Debug)]
@@ -46,28 +46,32 @@ impl SharePlan {
 
     /// Returns the image that this request seals, or `None` if the request is a view. Owners seal during the first
     /// three quarters of their requests.
-    pub fn sealed_by(&self, client: u32, turn: u32) -> Option<u32> {
-        let every = (self.requests_each / 4 * 3 / self.images_per_owner()).max(1);
-        let number = turn / every;
-        let is_seal = client < self.owners() && turn.is_multiple_of(every) && number < self.images_per_owner();
-        is_seal.then(|| number * self.owners() + client)
+    pub fn sealed_by(&self, client: u32, request_index: u32) -> Option<u32> {
+        let stride = (self.requests_each / 4 * 3 / self.images_per_owner()).max(1);
+        let ordinal = request_index / stride;
+        let is_seal =
+            client < self.owners() && request_index.is_multiple_of(stride) && ordinal < self.images_per_owner();
+        is_seal.then(|| ordinal * self.owners() + client)
     }
 
     /// Returns the view quota of each recipient of `image`.
     pub fn rights(&self, image: u32) -> BTreeMap<u32, u64> {
-        let readers = self.clients.div_ceil(self.owners()).clamp(1, MAX_READERS).min(self.clients - 1);
-        let start = u64::from(image) * u64::from(readers) + u64::from(image / self.owners());
-        let around = (0..self.clients).map(|step| ((start + u64::from(step)) % u64::from(self.clients)) as u32);
-        let others = around.filter(|client| *client != self.owner(image));
-        others.take(readers as usize).map(|client| (client, 1 + self.draw(&[1, image, client]) % MAX_VIEWS)).collect()
+        let recipient_count = self.clients.div_ceil(self.owners()).clamp(1, MAX_RECIPIENTS).min(self.clients - 1);
+        let start = u64::from(image) * u64::from(recipient_count) + u64::from(image / self.owners());
+        let candidates = (0..self.clients).map(|offset| ((start + u64::from(offset)) % u64::from(self.clients)) as u32);
+        let non_owners = candidates.filter(|client| *client != self.owner(image));
+        non_owners
+            .take(recipient_count as usize)
+            .map(|client| (client, 1 + self.hash_seeded(&[1, image, client]) % MAX_VIEWS))
+            .collect()
     }
 
     /// Derives a pseudorandom number from the seed and the given inputs.
-    fn draw(&self, from: &[u32]) -> u64 {
+    fn hash_seeded(&self, inputs: &[u32]) -> u64 {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"image-cloud demo share").update(&self.seed.to_le_bytes());
-        from.iter().for_each(|number| {
-            hasher.update(&number.to_le_bytes());
+        inputs.iter().for_each(|value| {
+            hasher.update(&value.to_le_bytes());
         });
         u64::from_le_bytes(*hasher.finalize().as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
@@ -75,16 +79,16 @@ impl SharePlan {
 
 /// Selects images to view, tracking the sealed images and each recipient's request count.
 #[derive(Debug)]
-pub struct Shelf {
+pub struct ImageSelector {
     plan: SharePlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
     attempts: BTreeMap<(u32, u32), u64>,
 }
 
-impl Shelf {
-    pub fn new(plan: SharePlan) -> Shelf {
-        Shelf { plan, sealed: Vec::new(), attempts: BTreeMap::new() }
+impl ImageSelector {
+    pub fn new(plan: SharePlan) -> ImageSelector {
+        ImageSelector { plan, sealed: Vec::new(), attempts: BTreeMap::new() }
     }
 
     /// Makes an image available for view requests.
@@ -93,27 +97,30 @@ impl Shelf {
     }
 
     /// Returns the client's next image to request, or `None` until another client has sealed one.
-    pub fn next(&mut self, client: u32, turn: u32) -> Option<u32> {
-        let random = self.plan.draw(&[2, client, turn]);
-        let pick = |from: &[u32]| (!from.is_empty()).then(|| from[(random / UNAUTHORIZED_EVERY) as usize % from.len()]);
-        let is_foreign = |image: u32| self.plan.owner(image) != client;
-        let without_right = || {
-            let all = self.sealed.iter().filter(|(image, rights)| is_foreign(*image) && !rights.contains_key(&client));
-            all.map(|(image, _)| *image).collect::<Vec<_>>()
+    pub fn next(&mut self, client: u32, request_index: u32) -> Option<u32> {
+        let random = self.plan.hash_seeded(&[2, client, request_index]);
+        let pick = |candidates: &[u32]| {
+            (!candidates.is_empty()).then(|| candidates[(random / UNAUTHORIZED_ONE_IN) as usize % candidates.len()])
         };
-        if random.is_multiple_of(UNAUTHORIZED_EVERY)
-            && let Some(image) = pick(&without_right())
+        let is_foreign = |image: u32| self.plan.owner(image) != client;
+        let unauthorized_images = || {
+            let images =
+                self.sealed.iter().filter(|(image, rights)| is_foreign(*image) && !rights.contains_key(&client));
+            images.map(|(image, _)| *image).collect::<Vec<_>>()
+        };
+        if random.is_multiple_of(UNAUTHORIZED_ONE_IN)
+            && let Some(image) = pick(&unauthorized_images())
         {
             return Some(image);
         }
-        let with_right: Vec<(u32, u64)> =
+        let quotas: Vec<(u32, u64)> =
             self.sealed.iter().filter_map(|(image, rights)| Some((*image, *rights.get(&client)?))).collect();
-        let unfinished = with_right.iter().find(|(image, views)| {
+        let unfinished = quotas.iter().find(|(image, views)| {
             self.attempts.get(&(*image, client)).is_none_or(|attempts| *attempts < views * ATTEMPTS_PER_VIEW)
         });
-        let readable: Vec<u32> = with_right.iter().map(|(image, _)| *image).collect();
+        let readable: Vec<u32> = quotas.iter().map(|(image, _)| *image).collect();
         let image =
-            unfinished.map(|(image, _)| *image).or_else(|| pick(&readable)).or_else(|| pick(&without_right()))?;
+            unfinished.map(|(image, _)| *image).or_else(|| pick(&readable)).or_else(|| pick(&unauthorized_images()))?;
         *self.attempts.entry((image, client)).or_default() += 1;
         Some(image)
     }
@@ -126,13 +133,14 @@ mod tests {
     const PLANS: [(u32, u32); 6] = [(2, 1), (3, 10), (8, 60), (50, 200), (200, 7), (1000, 40)];
 
     #[test]
-    fn each_image_is_sealed_once_by_its_owner_for_other_readers() {
+    fn each_image_is_sealed_once_by_its_owner_for_other_users() {
         for (clients, requests_each) in PLANS {
             let plan = SharePlan { seed: 7, clients, requests_each };
-            let turns = (0..clients).flat_map(|client| (0..requests_each).map(move |turn| (client, turn)));
-            let mut images: Vec<u32> = turns
-                .filter_map(|(client, turn)| {
-                    let image = plan.sealed_by(client, turn)?;
+            let requests =
+                (0..clients).flat_map(|client| (0..requests_each).map(move |request_index| (client, request_index)));
+            let mut images: Vec<u32> = requests
+                .filter_map(|(client, request_index)| {
+                    let image = plan.sealed_by(client, request_index)?;
                     assert_eq!(plan.owner(image), client);
                     Some(image)
                 })
@@ -141,7 +149,7 @@ mod tests {
             assert_eq!(images, (0..plan.images()).collect::<Vec<_>>(), "{clients} clients × {requests_each}");
             for image in images {
                 let rights = plan.rights(image);
-                assert!(!rights.is_empty() && rights.len() <= MAX_READERS as usize);
+                assert!(!rights.is_empty() && rights.len() <= MAX_RECIPIENTS as usize);
                 assert!(!rights.contains_key(&plan.owner(image)));
                 assert!(rights.values().all(|views| (1..=MAX_VIEWS).contains(views)));
             }
@@ -149,27 +157,29 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_exceeds_its_quota_and_tries_images_without_a_right_but_never_its_own() {
+    fn recipient_exceeds_quota_and_requests_unauthorized_but_not_owned_images() {
         let plan = SharePlan { seed: 7, clients: 50, requests_each: 200 };
-        let mut shelf = Shelf::new(plan);
-        assert_eq!(shelf.next(9, 0), None);
-        (0..plan.images()).for_each(|image| shelf.add(image));
-        let asked: Vec<u32> = (0..200).filter_map(|turn| shelf.next(9, turn)).collect();
-        assert_eq!(asked.len(), 200);
+        let mut selector = ImageSelector::new(plan);
+        assert_eq!(selector.next(9, 0), None);
+        (0..plan.images()).for_each(|image| selector.add(image));
+        let requested: Vec<u32> = (0..200).filter_map(|request_index| selector.next(9, request_index)).collect();
+        assert_eq!(requested.len(), 200);
         let views: u64 = (0..plan.images()).filter_map(|image| plan.rights(image).get(&9).copied()).sum();
         let (permitted, forbidden): (Vec<u32>, Vec<u32>) =
-            asked.into_iter().partition(|image| plan.rights(*image).contains_key(&9));
+            requested.into_iter().partition(|image| plan.rights(*image).contains_key(&9));
         assert!(permitted.len() as u64 > views && !forbidden.is_empty(), "{views} views, {} attempts", permitted.len());
-        assert!((0..200).filter_map(|turn| shelf.next(0, turn)).all(|image| plan.owner(image) != 0));
+        assert!(
+            (0..200).filter_map(|request_index| selector.next(0, request_index)).all(|image| plan.owner(image) != 0)
+        );
     }
 
     #[test]
     fn every_client_finds_an_image_once_each_owner_has_sealed_one() {
         for (clients, requests_each) in PLANS {
             let plan = SharePlan { seed: 7, clients, requests_each };
-            let mut shelf = Shelf::new(plan);
-            (0..plan.owners()).for_each(|image| shelf.add(image));
-            assert!((0..clients).all(|client| shelf.next(client, 1).is_some()), "{clients} clients");
+            let mut selector = ImageSelector::new(plan);
+            (0..plan.owners()).for_each(|image| selector.add(image));
+            assert!((0..clients).all(|client| selector.next(client, 1).is_some()), "{clients} clients");
         }
     }
 }

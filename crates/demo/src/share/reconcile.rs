@@ -9,11 +9,11 @@ use image_cloud_client::sharing::audit::{self, ReportedImage};
 use serde::Serialize;
 
 /// Maximum number of faults that get a descriptive message.
-const MAX_FAULT_TEXTS: usize = 10;
+const MAX_FAULT_MESSAGES: usize = 10;
 
 /// Outcomes of one recipient's view requests for one image.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct ViewOutcomes {
     /// Requests that received a key.
     pub released: BTreeSet<RequestId>,
     /// Number of denied requests.
@@ -24,13 +24,13 @@ pub struct Asked {
 
 /// The three records to reconcile for one image: the owner's grants, the recipients' outcomes and the cluster's report.
 #[derive(Clone, Debug)]
-pub struct Account {
+pub struct ImageAccounting {
     /// Index of the image within the run.
     pub number: u32,
     /// Views granted by the owner, per recipient.
     pub given: BTreeMap<UserId, u64>,
     /// Request outcomes, per recipient.
-    pub asked: BTreeMap<UserId, Asked>,
+    pub asked: BTreeMap<UserId, ViewOutcomes>,
     /// The cluster's audit report, or the error from fetching it.
     pub told: Result<ReportedImage, String>,
 }
@@ -71,14 +71,14 @@ pub struct RightsProof {
 
 impl RightsProof {
     /// Reconciles every image and sums the results.
-    pub fn of(accounts: &[Account]) -> RightsProof {
-        let mut sum = RightsProof::default();
-        accounts.iter().for_each(|account| sum.add(account));
-        sum
+    pub fn from_accounts(accounts: &[ImageAccounting]) -> RightsProof {
+        let mut proof = RightsProof::default();
+        accounts.iter().for_each(|account| proof.add(account));
+        proof
     }
 
     /// Returns `true` if no fault was found.
-    pub const fn hold(&self) -> bool {
+    pub const fn is_valid(&self) -> bool {
         self.overspent == 0
             && self.lost == 0
             && self.refused_wrongly == 0
@@ -86,47 +86,47 @@ impl RightsProof {
             && self.broken_chains == 0
     }
 
-    fn fault(&mut self, image: u32, text: &str) {
-        if self.faults.len() < MAX_FAULT_TEXTS {
-            self.faults.push(format!("image {}: {text}", image + 1));
+    fn record_fault(&mut self, image: u32, message: &str) {
+        if self.faults.len() < MAX_FAULT_MESSAGES {
+            self.faults.push(format!("image {}: {message}", image + 1));
         }
     }
 
-    fn add(&mut self, account: &Account) {
+    fn add(&mut self, account: &ImageAccounting) {
         let number = account.number;
         self.images += 1;
-        for asked in account.asked.values() {
-            self.keys_released += asked.released.len() as u64;
-            self.refused += asked.denied;
-            self.unanswered += asked.unknown.len() as u64;
-            if !asked.unknown.is_empty() {
-                self.fault(number, &format!("{} requests have no known outcome", asked.unknown.len()));
+        for outcomes in account.asked.values() {
+            self.keys_released += outcomes.released.len() as u64;
+            self.refused += outcomes.denied;
+            self.unanswered += outcomes.unknown.len() as u64;
+            if !outcomes.unknown.is_empty() {
+                self.record_fault(number, &format!("{} requests have no known outcome", outcomes.unknown.len()));
             }
         }
-        let told = match &account.told {
-            Ok(told) => told,
-            Err(why) => {
+        let report = match &account.told {
+            Ok(report) => report,
+            Err(error) => {
                 self.unanswered += 1;
-                return self.fault(number, &format!("the cluster does not tell its owner: {why}"));
+                return self.record_fault(number, &format!("the cluster does not tell its owner: {error}"));
             }
         };
-        if let Err(fault) = audit::verify(told) {
+        if let Err(error) = audit::verify(report) {
             self.broken_chains += 1;
-            self.fault(number, &fault.to_string());
-        } else if told.terms.rights != account.given {
+            self.record_fault(number, &error.to_string());
+        } else if report.terms.rights != account.given {
             self.broken_chains += 1;
-            self.fault(number, "the first rights are not those that the owner gave");
+            self.record_fault(number, "the first rights are not those that the owner gave");
         }
-        let readers: BTreeSet<UserId> = told.rights.keys().chain(account.asked.keys()).copied().collect();
-        for reader in readers {
-            self.add_reader(account, told, reader);
+        let recipients: BTreeSet<UserId> = report.rights.keys().chain(account.asked.keys()).copied().collect();
+        for recipient in recipients {
+            self.add_recipient(account, report, recipient);
         }
     }
 
-    fn add_reader(&mut self, account: &Account, told: &ReportedImage, reader: UserId) {
-        let right = told.rights.get(&reader).copied().unwrap_or_default();
-        let nothing = Asked::default();
-        let asked = account.asked.get(&reader).unwrap_or(&nothing);
+    fn add_recipient(&mut self, account: &ImageAccounting, report: &ReportedImage, recipient: UserId) {
+        let right = report.rights.get(&recipient).copied().unwrap_or_default();
+        let empty = ViewOutcomes::default();
+        let outcomes = account.asked.get(&recipient).unwrap_or(&empty);
         self.granted += right.granted;
         self.left += right.left;
         self.spent += right.spent;
@@ -135,27 +135,27 @@ impl RightsProof {
         self.leased += right.leased;
 
         let accounted = right.left + right.spent + right.revoked + right.burnt + right.leased;
-        let views = told.audit.iter().filter(|entry| entry.by == reader && entry.action == ImageAction::View);
+        let views = report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageAction::View);
         let spent: BTreeSet<RequestId> = views.map(|entry| entry.id).collect();
-        let keys = asked.released.len() as u64;
-        let without_entry = asked.released.difference(&spent).count() as u64;
+        let keys = outcomes.released.len() as u64;
+        let without_entry = outcomes.released.difference(&spent).count() as u64;
         let overspent =
             without_entry.max(keys.saturating_sub(right.granted)).max(accounted.saturating_sub(right.granted));
-        let without_key = spent.difference(&asked.released).count() as u64;
+        let without_key = spent.difference(&outcomes.released).count() as u64;
         let miscounted = right.spent.abs_diff(spent.len() as u64);
         let lost = without_key.max(miscounted).max(right.granted.saturating_sub(accounted));
         self.overspent += overspent;
         self.lost += lost;
         if overspent + lost > 0 {
             let entries = spent.len();
-            self.fault(
+            self.record_fault(
                 account.number,
-                &format!("reader {reader} got {keys} keys, has {entries} entries, and {right:?}"),
+                &format!("reader {recipient} got {keys} keys, has {entries} entries, and {right:?}"),
             );
         }
-        if asked.denied > 0 && right.left > 0 {
+        if outcomes.denied > 0 && right.left > 0 {
             self.refused_wrongly += 1;
-            self.fault(account.number, &format!("reader {reader} was denied with {} views left", right.left));
+            self.record_fault(account.number, &format!("reader {recipient} was denied with {} views left", right.left));
         }
     }
 }
@@ -163,23 +163,23 @@ impl RightsProof {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::{ImageId, NodeId};
-    use image_cloud_base::protocol::rights::{AuditEntry, Link, Right, WrapTerms, first_link};
-    use image_cloud_base::protocol::user::Date;
+    use image_cloud_base::protocol::rights::{AuditEntry, Link, Right, WrapTerms, genesis_link};
+    use image_cloud_base::protocol::user::UnixMillis;
 
     use super::*;
 
-    const READER: UserId = UserId([2; 32]);
+    const RECIPIENT: UserId = UserId([2; 32]);
 
     fn id(number: u8) -> RequestId {
         RequestId([number; 16])
     }
 
     /// An image with one recipient, who spent two of three views and was never denied.
-    fn account() -> Account {
-        let rights = [(READER, 3)].into();
+    fn valid_account() -> ImageAccounting {
+        let rights = [(RECIPIENT, 3)].into();
         let terms = WrapTerms { owner: UserId([1; 32]), rights, expires: None, leases_returnable: false };
         let image = ImageId([9; 32]);
-        let mut link = first_link(image, &terms);
+        let mut link = genesis_link(image, &terms);
         let mut right = Right { granted: 3, left: 3, ..Right::default() };
         let audit: Vec<AuditEntry> = (1..=2)
             .map(|number: u8| {
@@ -187,59 +187,83 @@ mod tests {
                 let mut entry = AuditEntry {
                     number: number.into(),
                     commit: number.into(),
-                    at: Date(number.into()),
-                    by: READER,
+                    at: UnixMillis(number.into()),
+                    by: RECIPIENT,
                     node: NodeId(1),
                     id: id(number),
                     action: ImageAction::View,
                     right: Some(right),
                     link: Link([0; 32]),
                 };
-                entry.link = entry.link_behind(link);
+                entry.link = entry.compute_link(link);
                 link = entry.link;
                 entry
             })
             .collect();
-        let given = terms.rights.clone();
-        let rights = [(READER, right)].into();
-        let told =
+        let granted = terms.rights.clone();
+        let rights = [(RECIPIENT, right)].into();
+        let report =
             ReportedImage { image, terms, expires: None, rights, leases_returnable: false, audit, entries: 2, link };
-        let asked = Asked { released: [id(1), id(2)].into(), ..Asked::default() };
-        Account { number: 0, given, asked: [(READER, asked)].into(), told: Ok(told) }
+        let outcomes = ViewOutcomes { released: [id(1), id(2)].into(), ..ViewOutcomes::default() };
+        ImageAccounting { number: 0, given: granted, asked: [(RECIPIENT, outcomes)].into(), told: Ok(report) }
     }
 
-    fn asked(account: &mut Account) -> &mut Asked {
-        account.asked.get_mut(&READER).unwrap()
-    }
-
-    #[test]
-    fn accounts_that_agree_prove_that_nothing_was_overspent_or_lost() {
-        let rights = RightsProof::of(&[account(), account()]);
-        assert!(rights.hold(), "{rights:?}");
-        assert_eq!((rights.images, rights.granted, rights.left, rights.spent, rights.keys_released), (2, 6, 2, 4, 4));
+    fn outcomes_mut(account: &mut ImageAccounting) -> &mut ViewOutcomes {
+        account.asked.get_mut(&RECIPIENT).unwrap()
     }
 
     #[test]
-    fn each_kind_of_fault_is_found() {
-        let with = |change: &dyn Fn(&mut Account)| {
-            let mut changed = account();
-            change(&mut changed);
-            let rights = RightsProof::of(&[changed]);
-            assert!(!rights.hold() && !rights.faults.is_empty(), "{rights:?}");
-            [rights.overspent, rights.lost, rights.refused_wrongly, rights.unanswered, rights.broken_chains]
+    fn consistent_accounts_have_no_overspent_or_lost_views() {
+        let proof = RightsProof::from_accounts(&[valid_account(), valid_account()]);
+        assert!(proof.is_valid(), "{proof:?}");
+        assert_eq!((proof.images, proof.granted, proof.left, proof.spent, proof.keys_released), (2, 6, 2, 4, 4));
+    }
+
+    #[test]
+    fn each_fault_kind_is_detected() {
+        let fault_counts = |mutate: &dyn Fn(&mut ImageAccounting)| {
+            let mut mutated = valid_account();
+            mutate(&mut mutated);
+            let proof = RightsProof::from_accounts(&[mutated]);
+            assert!(!proof.is_valid() && !proof.faults.is_empty(), "{proof:?}");
+            [proof.overspent, proof.lost, proof.refused_wrongly, proof.unanswered, proof.broken_chains]
         };
-        assert_eq!(with(&|it| _ = asked(it).released.insert(id(3))), [1, 0, 0, 0, 0], "a key without an entry");
-        assert_eq!(with(&|it| _ = asked(it).released.remove(&id(1))), [0, 1, 0, 0, 0], "an entry without a key");
-        assert_eq!(with(&|it| asked(it).denied = 1), [0, 0, 1, 0, 0], "denied with a view left");
-        assert_eq!(with(&|it| _ = asked(it).unknown.insert(id(4))), [0, 0, 0, 1, 0], "an outcome that nobody knows");
-        assert_eq!(with(&|it| it.told = Err("no quorum".into())), [0, 0, 0, 1, 0], "an image without an account");
-        assert_eq!(with(&|it| _ = it.given.insert(READER, 4)), [0, 0, 0, 0, 1], "other rights than the owner gave");
-        let lost = with(&|it| it.told.as_mut().unwrap().rights.get_mut(&READER).unwrap().left = 0);
+        assert_eq!(
+            fault_counts(&|account| _ = outcomes_mut(account).released.insert(id(3))),
+            [1, 0, 0, 0, 0],
+            "a key without an entry"
+        );
+        assert_eq!(
+            fault_counts(&|account| _ = outcomes_mut(account).released.remove(&id(1))),
+            [0, 1, 0, 0, 0],
+            "an entry without a key"
+        );
+        assert_eq!(
+            fault_counts(&|account| outcomes_mut(account).denied = 1),
+            [0, 0, 1, 0, 0],
+            "denied with a view left"
+        );
+        assert_eq!(
+            fault_counts(&|account| _ = outcomes_mut(account).unknown.insert(id(4))),
+            [0, 0, 0, 1, 0],
+            "an outcome that nobody knows"
+        );
+        assert_eq!(
+            fault_counts(&|account| account.told = Err("no quorum".into())),
+            [0, 0, 0, 1, 0],
+            "an image without an account"
+        );
+        assert_eq!(
+            fault_counts(&|account| _ = account.given.insert(RECIPIENT, 4)),
+            [0, 0, 0, 0, 1],
+            "other rights than the owner gave"
+        );
+        let lost = fault_counts(&|account| account.told.as_mut().unwrap().rights.get_mut(&RECIPIENT).unwrap().left = 0);
         assert_eq!(lost, [0, 1, 0, 0, 1], "a view that no counter includes");
-        let stranger = with(&|it| {
-            let asked = Asked { released: [id(7)].into(), ..Asked::default() };
-            it.asked.insert(UserId([5; 32]), asked);
+        let unauthorized = fault_counts(&|account| {
+            let outcomes = ViewOutcomes { released: [id(7)].into(), ..ViewOutcomes::default() };
+            account.asked.insert(UserId([5; 32]), outcomes);
         });
-        assert_eq!(stranger, [1, 0, 0, 0, 0], "a key for somebody without a right");
+        assert_eq!(unauthorized, [1, 0, 0, 0, 0], "a key for somebody without a right");
     }
 }

@@ -9,19 +9,19 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::config::FailureNumbers;
+use image_cloud_base::config::FailureConfig;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
 use image_cloud_client::keystore::KeyStore;
 
-use crate::cluster::{ClusterError, ClusterPlan, Echo, OwnCluster};
-use crate::observer::{Observer, Snapshot};
+use crate::cluster::{ClusterError, ClusterPlan, Echo, LocalCluster};
+use crate::observer::{ClusterSnapshot, Observer};
 use crate::{interrupt, run_directory, terminal};
-use steps::Stage;
-use transcript::Story;
+use steps::Tour;
+use transcript::Narrator;
 
 const NODES: u16 = 3;
-const UNAVAILABLE: u8 = 4;
+const EXIT_UNAVAILABLE: u8 = 4;
 /// Key store for the tour's users. It is inside the cluster directory and is removed with it.
 const KEYS_DIRECTORY: &str = "keys";
 
@@ -35,7 +35,7 @@ Examples:
 In a terminal the cluster then stays, with a page of alice's pictures, until Ctrl-C.
 
 Exit codes: 0 everything was as told, 1 it was not, 4 no cluster, 130 (Ctrl-C) or 143 (SIGTERM) interrupted.")]
-pub struct Arguments {
+pub struct TourArgs {
     /// Output directory for the images and index.html. Default: runs/TIME-ID.
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
@@ -45,58 +45,63 @@ pub struct Arguments {
 }
 
 /// Runs the tour. Requires a tokio runtime.
-pub async fn run(arguments: Arguments) -> ExitCode {
-    match tell_story(&arguments).await {
+pub async fn run(arguments: TourArgs) -> ExitCode {
+    match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             eprintln!("demo tour: {error:#}");
-            ExitCode::from(if error.is::<ClusterError>() { UNAVAILABLE } else { 1 })
+            ExitCode::from(if error.is::<ClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }
 }
 
-async fn tell_story(arguments: &Arguments) -> Result<u8> {
+async fn run_tour(arguments: &TourArgs) -> Result<u8> {
     let signals = interrupt::listen().context("cannot listen to Ctrl-C")?;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
-    let mut story = Story::new(&directory);
+    let mut narrator = Narrator::new(&directory);
     // Dropping the tour stops the cluster on every exit path.
-    let mut stage = prepare_stage(arguments, &run_id, &directory, &mut story)?;
-    let result = match signals.run_until_interrupted(stage.perform(arguments.seed)).await {
-        Ok(result) => result.with_context(|| stage.story.place()),
+    let mut tour = prepare_tour(arguments, &run_id, &directory, &mut narrator)?;
+    let result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {
+        Ok(result) => result.with_context(|| tour.narrator.describe_current_step()),
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let page = stage.story.finish(result.as_ref().err().map(|error| format!("{error:#}")).as_deref())?;
+    let page = tour.narrator.finish(result.as_ref().err().map(|error| format!("{error:#}")).as_deref())?;
     let alice = result?;
     terminal::print(&format!("\nEverything was as told. The story with its pictures: {}\n", page.display()));
-    if terminal::is_watched()
-        && let Ok(ended) = signals.run_until_interrupted(stage.stay(alice)).await
+    if terminal::is_terminal()
+        && let Ok(gallery_result) = signals.run_until_interrupted(tour.serve_gallery(alice)).await
     {
-        ended?;
+        gallery_result?;
     }
     Ok(0)
 }
 
 /// Starts the tour's cluster.
-fn prepare_stage<'a>(arguments: &Arguments, run_id: &str, directory: &Path, story: &'a mut Story) -> Result<Stage<'a>> {
+fn prepare_tour<'a>(
+    arguments: &TourArgs,
+    run_id: &str,
+    directory: &Path,
+    narrator: &'a mut Narrator,
+) -> Result<Tour<'a>> {
     let plan = ClusterPlan {
         nodes: NODES,
         workers: 1,
-        failures: FailureNumbers { random: false, ..FailureNumbers::default() },
+        failures: FailureConfig { random: false, ..FailureConfig::default() },
         seed: arguments.seed,
         run_id: run_id.to_owned(),
         logs: directory.to_owned(),
         echo: Echo::Off,
     };
-    let own = OwnCluster::start(&plan)?;
-    let settings = own.client_settings(arguments.seed);
+    let local_cluster = LocalCluster::start(&plan)?;
+    let settings = local_cluster.client_settings(arguments.seed);
     let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
     let observer = Observer::new(settings).context("cannot set up the client")?;
-    let keys = KeyStore::open(&own.directory().join(KEYS_DIRECTORY))?;
-    Ok(Stage::new(own, cluster, observer, keys, story))
+    let keys = KeyStore::open(&local_cluster.directory().join(KEYS_DIRECTORY))?;
+    Ok(Tour::new(local_cluster, cluster, observer, keys, narrator))
 }
 
 /// Waits until every node is Active and one of them is the coordinator.
-async fn until_settled(own: &mut OwnCluster, observer: &Observer) -> Result<Snapshot> {
-    Ok(observer.until_settled(usize::from(NODES), |_| own.check()).await?)
+async fn wait_until_stable(local_cluster: &mut LocalCluster, observer: &Observer) -> Result<ClusterSnapshot> {
+    Ok(observer.wait_until_settled(usize::from(NODES), |_| local_cluster.check()).await?)
 }

@@ -6,76 +6,84 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
-use image_cloud_base::protocol::inbox::{LetterRequest, LetterState};
+use image_cloud_base::protocol::inbox::{InboxItemState, InboxRequest};
 use image_cloud_base::protocol::rights::Right;
-use image_cloud_base::units::format::{count, size};
-use image_cloud_client::p2p::{self, HandOut, Offered, PeerError};
-use image_cloud_client::sharing::output_file::locked_name;
+use image_cloud_base::units::format::{format_size, pluralize};
+use image_cloud_client::p2p::{self, IncomingOffer, P2pServer, TransferError};
+use image_cloud_client::sharing::output_file::default_sealed_name;
 
-use super::steps::{People, Photo, Stage};
+use super::steps::{Photo, Tour, TourUsers};
 
 const REQUESTED_VIEWS: u64 = 3;
 const GRANTED_VIEWS: u64 = 1;
 
-impl Stage<'_> {
-    pub(super) async fn bob_fetches_the_file(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Alice offers bob the file, and he fetches it from her machine");
-        let (alice_directory, bob_directory) = (self.own.directory().join("alice"), self.own.directory().join("bob"));
+impl Tour<'_> {
+    pub(super) async fn transfer_file(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Alice offers bob the file, and he fetches it from her machine");
+        let (alice_directory, bob_directory) =
+            (self.local_cluster.directory().join("alice"), self.local_cluster.directory().join("bob"));
         for directory in [&alice_directory, &bob_directory] {
             fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
         }
-        let file = alice_directory.join(locked_name(photo.picture.name.as_ref()));
+        let file = alice_directory.join(default_sealed_name(photo.original.name.as_ref()));
         fs::write(&file, &photo.sealed.bytes).with_context(|| format!("cannot write {}", file.display()))?;
-        people.alice.identity.keep(&photo.sealed.to_keep(photo.picture.name.clone(), Some(file)))?;
-        let bob = people.bob.identity.user();
-        let number = people.alice.offer(&photo.sealed, bob).await?.number.context("the offer has no number")?;
-        let server = HandOut::open(people.alice.clone(), 0).await?;
+        users
+            .alice
+            .identity
+            .save_catalog_entry(&photo.sealed.to_catalog_entry(photo.original.name.clone(), Some(file)))?;
+        let bob = users.bob.identity.user();
+        let item_number = users.alice.offer(&photo.sealed, bob).await?.number.context("the offer has no number")?;
+        let server = P2pServer::open(users.alice.clone(), 0).await?;
 
-        let offered = Offered::of(&people.bob.letter(number).await?, bob)?;
-        let until_half =
-            |have| if have < offered.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
-        let connections = p2p::Connections::default();
-        let received = match p2p::fetch(&people.bob, &connections, &offered, &bob_directory, &until_half).await {
-            Err(PeerError::Stopped { have }) => have,
+        let offer = IncomingOffer::from_inbox_item(&users.bob.inbox_item(item_number).await?, bob)?;
+        let stop_at_half = |bytes_received| {
+            if bytes_received < offer.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let connections = p2p::PeerClients::default();
+        let received = match p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &stop_at_half).await {
+            Err(TransferError::Stopped { have: bytes_received }) => bytes_received,
             Err(error) => return Err(error.into()),
             Ok(_) => bail!("a transfer that was cut has come to its end"),
         };
         let first_progress = AtomicU64::new(u64::MAX);
-        let note = |have| {
-            first_progress.fetch_min(have, Ordering::Relaxed);
+        let record_progress = |bytes_received| {
+            first_progress.fetch_min(bytes_received, Ordering::Relaxed);
             ControlFlow::Continue(())
         };
-        let place = p2p::fetch(&people.bob, &connections, &offered, &bob_directory, &note).await?;
+        let download_path = p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &record_progress).await?;
         server.close().await;
         ensure!(first_progress.into_inner() > received, "the second attempt began anew");
-        ensure!(fs::read(&place)? == photo.sealed.bytes, "bob has another file than alice");
-        let state = people.alice.letter(number).await?.letter.state;
-        ensure!(state == LetterState::Fetched, "the offer is {state:?}");
-        self.story.say(format!(
+        ensure!(fs::read(&download_path)? == photo.sealed.bytes, "bob has another file than alice");
+        let state = users.alice.inbox_item(item_number).await?.letter.state;
+        ensure!(state == InboxItemState::Fetched, "the offer is {state:?}");
+        self.narrator.add_paragraph(format!(
             "Both showed the keys that the cluster has for them. After {} the transfer was cut; the second attempt brought the other {}, and \
              the file has the hash that alice had offered. No node has seen it on its way.",
-            size(received),
-            size(offered.bytes - received)
+            format_size(received),
+            format_size(offer.bytes - received)
         ));
         Ok(())
     }
 
-    pub(super) async fn a_stranger_asks(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("The stranger asks for views, and alice gives one");
-        let request = people.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
-        let number = request.number.context("the request has no number")?;
-        let letter = people.alice.letter(number).await?;
-        let picture = letter.picture.context("the request does not name the picture")?;
-        ensure!(picture == photo.picture.name, "the request is about {picture}");
-        people.alice.write(&LetterRequest::Approve { number, views: Some(GRANTED_VIEWS) }).await?;
+    pub(super) async fn request_access(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("The stranger asks for views, and alice gives one");
+        let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
+        let item_number = request.number.context("the request has no number")?;
+        let item = users.alice.inbox_item(item_number).await?;
+        let image_name = item.picture.context("the request does not name the picture")?;
+        ensure!(image_name == photo.original.name, "the request is about {image_name}");
+        users
+            .alice
+            .send_inbox_request(&InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) })
+            .await?;
         let right = Right { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..Right::default() };
-        let opened = self.must_open(&people.mallory, photo, right).await?;
-        self.story.say(format!(
-            "Alice reads in her inbox: {} asks for {} of {picture}. She gives {}, and the file that mallory has opens.",
-            letter.letter.from.name,
-            count(REQUESTED_VIEWS, "view", "views"),
-            count(GRANTED_VIEWS, "view", "views")
+        let plaintext = self.expect_view(&users.mallory, photo, right).await?;
+        self.narrator.add_paragraph(format!(
+            "Alice reads in her inbox: {} asks for {} of {image_name}. She gives {}, and the file that mallory has opens.",
+            item.letter.from.name,
+            pluralize(REQUESTED_VIEWS, "view", "views"),
+            pluralize(GRANTED_VIEWS, "view", "views")
         ));
-        self.story.picture("mallory-opens.jpg", &opened, "What mallory sees")
+        self.narrator.add_image("mallory-opens.jpg", &plaintext, "What mallory sees")
     }
 }

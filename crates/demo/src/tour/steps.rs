@@ -6,116 +6,117 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, UserId};
-use image_cloud_base::identity::Released;
+use image_cloud_base::identity::ViewKey;
 use image_cloud_base::protocol::kv::StateHash;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageAction, Right};
 use image_cloud_base::protocol::sharing::ClusterIdentity;
-use image_cloud_base::protocol::user::Date;
-use image_cloud_base::time::{local_date, now, unix_millis};
-use image_cloud_base::units::format::{count, size};
-use image_cloud_client::api::fresh_id;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::{format_local, now, unix_millis};
+use image_cloud_base::units::format::{format_size, pluralize};
+use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{Identity, KeyStore, LeaseError, LeaseStore};
 use image_cloud_client::sharing::audit::{self, ReportedImage};
-use image_cloud_client::sharing::{self, Leased, Newcomer, PeopleError, Person, Sharing};
+use image_cloud_client::sharing::{self, LeaseOutcome, RegistrationOptions, ShareOptions, SharingError, UserSession};
 use image_cloud_client::web::gallery::Gallery;
 use image_cloud_client::{Cluster, SealedFile, Signer};
 use image_cloud_image::{ImageError, Limits};
 
-use super::transcript::Story;
-use super::{NODES, until_settled};
-use crate::cluster::OwnCluster;
-use crate::images::{self, Picture};
+use super::transcript::Narrator;
+use super::{NODES, wait_until_stable};
+use crate::cluster::LocalCluster;
+use crate::images::{self, InputImage};
 use crate::observer::Observer;
-use crate::replica_check::until_equal;
-use crate::report::text::plural;
+use crate::replica_check::wait_for_convergence;
+use crate::report::text::format_count;
 use crate::terminal::print;
 
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
-const MORE_VIEWS: u64 = 2;
+const EXTRA_VIEWS: u64 = 2;
 /// Preferred gallery port. If it is in use, the following ports are tried.
 const GALLERY_PORT: u16 = 7300;
-const LEASED_FOR: Duration = Duration::from_secs(3600);
+const LEASE_TTL: Duration = Duration::from_secs(3600);
 /// Offset of the header byte that the tour tampers with. It is in the cluster-encrypted section, within the first
 /// user's view quota.
-const CHANGED_BYTE: usize = 140;
+const TAMPERED_BYTE_OFFSET: usize = 140;
 
 /// The tour's cluster and the context shared by its steps.
-pub struct Stage<'a> {
-    pub(super) own: OwnCluster,
+pub struct Tour<'a> {
+    pub(super) local_cluster: LocalCluster,
     cluster: Cluster,
     observer: Observer,
     keys: KeyStore,
-    pub(super) story: &'a mut Story,
+    pub(super) narrator: &'a mut Narrator,
 }
 
 /// The users in the tour.
-pub(super) struct People {
-    pub alice: Arc<Person>,
-    pub bob: Arc<Person>,
-    pub carol: Arc<Person>,
+pub(super) struct TourUsers {
+    pub alice: Arc<UserSession>,
+    pub bob: Arc<UserSession>,
+    pub carol: Arc<UserSession>,
     /// A registered user with no rights to Alice's photo.
-    pub mallory: Arc<Person>,
+    pub mallory: Arc<UserSession>,
 }
 
 /// Alice's photo, in original and sealed form.
 pub(super) struct Photo {
-    pub picture: Picture,
+    pub original: InputImage,
     pub sealed: SealedFile,
 }
 
-impl People {
+impl TourUsers {
     fn name_of(&self, user: UserId) -> &str {
-        let all = [&self.alice, &self.bob, &self.carol, &self.mallory];
-        all.map(|person| &person.identity)
+        let sessions = [&self.alice, &self.bob, &self.carol, &self.mallory];
+        sessions
+            .map(|session| &session.identity)
             .into_iter()
-            .find(|one| one.user() == user)
+            .find(|identity| identity.user() == user)
             .map_or("a stranger", Identity::name)
     }
 }
 
-impl<'a> Stage<'a> {
+impl<'a> Tour<'a> {
     pub fn new(
-        own: OwnCluster,
+        local_cluster: LocalCluster,
         cluster: Cluster,
         observer: Observer,
         keys: KeyStore,
-        story: &'a mut Story,
-    ) -> Stage<'a> {
-        Stage { own, cluster, observer, keys, story }
+        narrator: &'a mut Narrator,
+    ) -> Tour<'a> {
+        Tour { local_cluster, cluster, observer, keys, narrator }
     }
 
     /// Runs all steps and returns Alice's session, for serving her gallery afterward.
-    pub async fn perform(&mut self, seed: u64) -> Result<Arc<Person>> {
-        self.a_cluster_begins().await?;
-        let people = self.people_register().await?;
-        let photo = self.alice_seals(&people, seed).await?;
-        self.bob_fetches_the_file(&people, &photo).await?;
-        self.bob_opens_three_times(&people, &photo).await?;
-        self.a_fourth_view_is_denied(&people, &photo).await?;
-        self.alice_reads_the_audit_log(&people, &photo).await?;
-        self.alice_adds_views(&people, &photo).await?;
-        let killed = self.the_coordinator_is_killed(&people, &photo).await?;
-        self.alice_revokes_carol(&people, &photo).await?;
-        self.a_stranger_is_denied(&people, &photo).await?;
-        self.a_stranger_asks(&people, &photo).await?;
-        self.a_changed_header_is_refused(&people, &photo).await?;
-        self.the_killed_node_comes_back(killed).await?;
-        self.bob_leases_a_view(&people, &photo).await?;
-        self.the_audit_chain_holds(&people, &photo).await?;
-        self.the_replicas_are_equal().await?;
-        self.bob_opens_without_a_node(&people, &photo)?;
-        Ok(people.alice)
+    pub async fn run(&mut self, seed: u64) -> Result<Arc<UserSession>> {
+        self.start_cluster().await?;
+        let users = self.register_users().await?;
+        let photo = self.seal_photo(&users, seed).await?;
+        self.transfer_file(&users, &photo).await?;
+        self.spend_initial_views(&users, &photo).await?;
+        self.exceed_quota(&users, &photo).await?;
+        self.read_audit_log(&users, &photo).await?;
+        self.grant_extra_views(&users, &photo).await?;
+        let killed = self.kill_coordinator(&users, &photo).await?;
+        self.revoke_carol(&users, &photo).await?;
+        self.view_as_unauthorized_user(&users, &photo).await?;
+        self.request_access(&users, &photo).await?;
+        self.tamper_with_header(&users, &photo).await?;
+        self.restart_killed_node(killed).await?;
+        self.lease_view(&users, &photo).await?;
+        self.verify_audit_chain(&users, &photo).await?;
+        self.compare_replicas().await?;
+        self.view_offline(&users, &photo)?;
+        Ok(users.alice)
     }
 
     /// Restarts the nodes and serves Alice's gallery until the future is dropped.
-    pub async fn stay(&mut self, alice: Arc<Person>) -> Result<()> {
+    pub async fn serve_gallery(&mut self, alice: Arc<UserSession>) -> Result<()> {
         for node in 1..=NODES {
-            self.own.restart(NodeId(node))?;
+            self.local_cluster.restart(NodeId(node))?;
         }
-        until_settled(&mut self.own, &self.observer).await?;
-        let gallery = Gallery::new(alice, &self.own.directory().join("alice"), &Limits::default());
+        wait_until_stable(&mut self.local_cluster, &self.observer).await?;
+        let gallery = Gallery::new(alice, &self.local_cluster.directory().join("alice"), &Limits::default());
         let page = gallery.open(GALLERY_PORT).context("cannot serve the gallery")?;
         print(&format!(
             "\nThe cluster runs again. Alice's gallery, for a browser on this machine: {}\nCtrl-C ends both.\n",
@@ -124,270 +125,276 @@ impl<'a> Stage<'a> {
         std::future::pending().await
     }
 
-    async fn a_cluster_begins(&mut self) -> Result<()> {
-        self.story.step("Three nodes start and elect a coordinator");
-        let snapshot = until_settled(&mut self.own, &self.observer).await?;
+    async fn start_cluster(&mut self) -> Result<()> {
+        self.narrator.start_step("Three nodes start and elect a coordinator");
+        let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
         let leadership = snapshot.coordinator.context("nobody coordinates")?;
-        self.story.say(format!(
+        self.narrator.add_paragraph(format!(
             "{} run as processes on this machine, and node {} coordinates in term {}. They keep who may open what in a log \
              that a majority has on disk before anything counts.",
-            plural(snapshot.nodes.len() as u64, "node"),
+            format_count(snapshot.nodes.len() as u64, "node"),
             leadership.node,
             leadership.term
         ));
         Ok(())
     }
 
-    async fn people_register(&mut self) -> Result<People> {
-        self.story.step("Alice, bob and carol register");
-        let about = self.cluster.identity().await?;
-        let mut registered = Vec::new();
+    async fn register_users(&mut self) -> Result<TourUsers> {
+        self.narrator.start_step("Alice, bob and carol register");
+        let cluster_identity = self.cluster.identity().await?;
+        let mut sessions = Vec::new();
         for name in ["alice", "bob", "carol", "mallory"] {
-            let person = self.register(&about, name).await?;
-            let user = person.identity.user().to_string();
+            let session = self.register(&cluster_identity, name).await?;
+            let user = session.identity.user().to_string();
             if name != "mallory" {
-                self.story.say(format!("{name} is user {}…", &user[..16]));
+                self.narrator.add_paragraph(format!("{name} is user {}…", &user[..16]));
             }
-            registered.push(Arc::new(person));
+            sessions.push(Arc::new(session));
         }
-        self.story.say(
+        self.narrator.add_paragraph(
             "Each made a pair of keys; the secret halves never leave their directory. From now on everything that they ask is signed.",
         );
-        let known = self.cluster.users(Some(registered[0].signer()), fresh_id()).await?.len();
-        ensure!(known == registered.len(), "the cluster knows {known} users, not {}", registered.len());
-        let mut people = registered.into_iter();
-        let mut next = || people.next().context("four people were registered");
-        Ok(People { alice: next()?, bob: next()?, carol: next()?, mallory: next()? })
+        let user_count = self.cluster.users(Some(sessions[0].signer()), new_request_id()).await?.len();
+        ensure!(user_count == sessions.len(), "the cluster knows {user_count} users, not {}", sessions.len());
+        let mut users = sessions.into_iter();
+        let mut next = || users.next().context("four people were registered");
+        Ok(TourUsers { alice: next()?, bob: next()?, carol: next()?, mallory: next()? })
     }
 
-    async fn register(&self, about: &ClusterIdentity, name: &str) -> Result<Person> {
+    async fn register(&self, cluster_identity: &ClusterIdentity, name: &str) -> Result<UserSession> {
         let no_passphrase = |_: &str| unreachable!("keys that were made without a passphrase need none");
-        let newcomer = Newcomer { name, invitation: None, passphrase: None };
-        let (identity, _) = sharing::register(&self.cluster, about, &self.keys, newcomer, &no_passphrase).await?;
-        Ok(Person { cluster: self.cluster.clone(), about: about.clone(), identity })
+        let options = RegistrationOptions { name, invitation: None, passphrase: None };
+        let (identity, _) =
+            sharing::register(&self.cluster, cluster_identity, &self.keys, options, &no_passphrase).await?;
+        Ok(UserSession { cluster: self.cluster.clone(), about: cluster_identity.clone(), identity })
     }
 
-    async fn alice_seals(&mut self, people: &People, seed: u64) -> Result<Photo> {
-        self.story.step("Alice locks a photograph: three views for bob, one for carol");
-        let made = tokio::task::spawn_blocking(move || images::make(seed)).await.context("no photograph was made")?;
-        let mut picture = made?.swap_remove(0);
-        "photo.jpg".clone_into(&mut picture.name);
-        let file = size(picture.bytes.len() as u64);
-        self.story.picture("photo.jpg", &picture.bytes, &format!("Alice's photograph, {file}"))?;
-        let owner: Arc<Signer> = Arc::new(people.alice.signer().clone());
-        let to = vec![("bob".to_owned(), BOBS_VIEWS), ("carol".to_owned(), CAROLS_VIEWS)];
-        let (file, sharing) = ((&*picture.name, picture.bytes.clone()), Sharing { to, ..Sharing::default() });
-        let answer = sharing::lock(&self.cluster, &owner, file, &sharing, fresh_id()).await?;
-        let sealed = SealedFile::of(answer.image.clone(), Limits::default())?;
-        let seen = image_cloud_image::inspect(&answer.image, &sealed.limits)?;
+    async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<Photo> {
+        self.narrator.start_step("Alice locks a photograph: three views for bob, one for carol");
+        let generated =
+            tokio::task::spawn_blocking(move || images::generate(seed)).await.context("no photograph was made")?;
+        let mut original = generated?.swap_remove(0);
+        "photo.jpg".clone_into(&mut original.name);
+        let file_size = format_size(original.bytes.len() as u64);
+        self.narrator.add_image("photo.jpg", &original.bytes, &format!("Alice's photograph, {file_size}"))?;
+        let owner: Arc<Signer> = Arc::new(users.alice.signer().clone());
+        let recipients = vec![("bob".to_owned(), BOBS_VIEWS), ("carol".to_owned(), CAROLS_VIEWS)];
+        let (input, options) =
+            ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
+        let response = sharing::seal_on_node(&self.cluster, &owner, input, &options, new_request_id()).await?;
+        let sealed = SealedFile::parse(response.image.clone(), Limits::default())?;
+        let info = image_cloud_image::inspect(&response.image, &sealed.limits)?;
         ensure!(
-            seen.public.payload_bytes == picture.bytes.len() as u64,
+            info.public.payload_bytes == original.bytes.len() as u64,
             "the locked picture holds {} bytes, not the photograph's {}",
-            seen.public.payload_bytes,
-            picture.bytes.len()
+            info.public.payload_bytes,
+            original.bytes.len()
         );
-        self.story.say(format!(
+        self.narrator.add_paragraph(format!(
             "Node {} locked it in {:.0} ms: a PNG of {} × {} pixels, {}. Everybody may have this file.",
-            answer.node,
-            answer.job_time.as_secs_f64() * 1000.0,
-            seen.width,
-            seen.height,
-            size(answer.image.len() as u64)
+            response.node,
+            response.job_time.as_secs_f64() * 1000.0,
+            info.width,
+            info.height,
+            format_size(response.image.len() as u64)
         ));
         // Recompression by a chat app destroys the hidden original but preserves the cover, which identifies the copy.
-        let copy = recompressed(&answer.image)?;
-        let refusal = SealedFile::of(copy, Limits::default()).err().context("a recompressed copy is still locked")?;
-        ensure!(refusal == ImageError::ChangedCopy, "a recompressed copy does not show the cover: {refusal}");
-        self.story.say(format!(
-            "Were it recompressed on its way, as chat programs do, it would still show the cover: {refusal}."
+        let copy = recompress(&response.image)?;
+        let error = SealedFile::parse(copy, Limits::default()).err().context("a recompressed copy is still locked")?;
+        ensure!(error == ImageError::ChangedCopy, "a recompressed copy does not show the cover: {error}");
+        self.narrator.add_paragraph(format!(
+            "Were it recompressed on its way, as chat programs do, it would still show the cover: {error}."
         ));
-        self.story.picture("locked.png", &answer.image, "What everybody sees: Access Denied")?;
-        Ok(Photo { picture, sealed })
+        self.narrator.add_image("locked.png", &response.image, "What everybody sees: Access Denied")?;
+        Ok(Photo { original, sealed })
     }
 
     /// Opens the photo, expecting success. Verifies that it matches Alice's original and that the recipient's right
-    /// then equals `wanted`.
-    pub(super) async fn must_open(&self, reader: &Person, photo: &Photo, wanted: Right) -> Result<Vec<u8>> {
-        let opened = reader.open_picture(&photo.sealed).await?;
-        let right = opened.right.context("the cluster does not say what is left")?;
-        ensure!(right == wanted, "the right is {right:?} instead of {wanted:?}");
-        check_original(photo, &opened.original, &opened.released)?;
-        let original = opened.original.clone();
-        opened.close()?;
+    /// then equals `expected`.
+    pub(super) async fn expect_view(&self, recipient: &UserSession, photo: &Photo, expected: Right) -> Result<Vec<u8>> {
+        let view = recipient.open_image(&photo.sealed).await?;
+        let right = view.right.context("the cluster does not say what is left")?;
+        ensure!(right == expected, "the right is {right:?} instead of {expected:?}");
+        check_original(photo, &view.original, &view.released)?;
+        let original = view.original.clone();
+        view.close()?;
         Ok(original)
     }
 
     /// Tries to open the photo, expecting a denial, and returns the reason.
-    async fn must_be_denied(&self, reader: &Person, photo: &Photo) -> Result<String> {
-        match reader.open_picture(&photo.sealed).await {
-            Err(PeopleError::Denied { why, .. }) => Ok(why),
+    async fn expect_denial(&self, recipient: &UserSession, photo: &Photo) -> Result<String> {
+        match recipient.open_image(&photo.sealed).await {
+            Err(SharingError::Denied { why: reason, .. }) => Ok(reason),
             Err(error) => Err(error.into()),
-            Ok(_) => anyhow::bail!("{} got the key", reader.identity.name()),
+            Ok(_) => anyhow::bail!("{} got the key", recipient.identity.name()),
         }
     }
 
-    async fn bob_opens_three_times(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Bob opens it three times");
+    async fn spend_initial_views(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Bob opens it three times");
         let mut right = Right { granted: BOBS_VIEWS, left: BOBS_VIEWS, ..Right::default() };
-        let mut opened = Vec::new();
+        let mut plaintext = Vec::new();
         for _ in 0..BOBS_VIEWS {
             (right.left, right.spent) = (right.left - 1, right.spent + 1);
-            let began = now();
-            opened = self.must_open(&people.bob, photo, right).await?;
-            self.story.say(format!(
+            let start = now();
+            plaintext = self.expect_view(&users.bob, photo, right).await?;
+            self.narrator.add_paragraph(format!(
                 "View {}: {:.0} ms, {} of {} views left; the picture is the original, byte for byte.",
                 right.spent,
-                now().since(began).as_secs_f64() * 1000.0,
+                now().since(start).as_secs_f64() * 1000.0,
                 right.left,
                 right.granted
             ));
         }
-        let header = photo.sealed.header.as_bytes().len();
-        self.story.say(format!(
-            "Bob's machine sent {header} bytes of header each time, and got the key under his own; the picture did not travel."
+        let header_len = photo.sealed.header.as_bytes().len();
+        self.narrator.add_paragraph(format!(
+            "Bob's machine sent {header_len} bytes of header each time, and got the key under his own; the picture did not travel."
         ));
-        self.story.picture("bob-opens.jpg", &opened, "What bob sees")
+        self.narrator.add_image("bob-opens.jpg", &plaintext, "What bob sees")
     }
 
-    async fn a_fourth_view_is_denied(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Bob does not open it a fourth time");
-        let why = self.must_be_denied(&people.bob, photo).await?;
-        self.story.say(format!("The cluster says: {why}."));
-        self.story.picture("bob-denied.png", &photo.sealed.bytes, "What bob's program saves instead")
+    async fn exceed_quota(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Bob does not open it a fourth time");
+        let reason = self.expect_denial(&users.bob, photo).await?;
+        self.narrator.add_paragraph(format!("The cluster says: {reason}."));
+        self.narrator.add_image("bob-denied.png", &photo.sealed.bytes, "What bob's program saves instead")
     }
 
     /// Fetches the photo's audit report as Alice.
-    async fn account(&self, people: &People, photo: &Photo) -> Result<ReportedImage> {
-        Ok(people.alice.told(&photo.sealed).await?)
+    async fn fetch_audit_report(&self, users: &TourUsers, photo: &Photo) -> Result<ReportedImage> {
+        Ok(users.alice.audit_report(&photo.sealed).await?)
     }
 
-    async fn alice_reads_the_audit_log(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Alice sees who opened it when");
-        let told = self.account(people, photo).await?;
-        let views = told.audit.iter().filter(|entry| entry.action == ImageAction::View);
-        let by_bob = views.filter(|entry| entry.by == people.bob.identity.user()).count() as u64;
+    async fn read_audit_log(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Alice sees who opened it when");
+        let report = self.fetch_audit_report(users, photo).await?;
+        let views = report.audit.iter().filter(|entry| entry.action == ImageAction::View);
+        let bobs_views = views.filter(|entry| entry.by == users.bob.identity.user()).count() as u64;
         ensure!(
-            by_bob == BOBS_VIEWS && told.entries == BOBS_VIEWS,
-            "the chain has {} entries, {by_bob} of them views by bob",
-            told.entries
+            bobs_views == BOBS_VIEWS && report.entries == BOBS_VIEWS,
+            "the chain has {} entries, {bobs_views} of them views by bob",
+            report.entries
         );
-        for entry in &told.audit {
+        for entry in &report.audit {
             let left = entry.right.context("an entry of a view has no right")?.left;
-            let (at, who) = (local_date(entry.at.0), people.name_of(entry.by));
-            self.story.say(format!("{}. {at}: {who} viewed it at node {}, {left} left", entry.number, entry.node));
+            let (timestamp, user_name) = (format_local(entry.at.0), users.name_of(entry.by));
+            self.narrator.add_paragraph(format!(
+                "{}. {timestamp}: {user_name} viewed it at node {}, {left} left",
+                entry.number, entry.node
+            ));
         }
         Ok(())
     }
 
-    async fn alice_adds_views(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Alice adds two views");
-        let action = ImageAction::Grant { user: people.bob.identity.user(), views: MORE_VIEWS };
-        let right = self.act_as_alice(people, photo, action).await?;
-        let granted = BOBS_VIEWS + MORE_VIEWS;
-        let wanted = Right { granted, left: MORE_VIEWS, spent: BOBS_VIEWS, ..Right::default() };
-        ensure!(right == wanted, "bob's right is {right:?} instead of {wanted:?}");
-        self.story.say(format!(
+    async fn grant_extra_views(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Alice adds two views");
+        let action = ImageAction::Grant { user: users.bob.identity.user(), views: EXTRA_VIEWS };
+        let right = self.act_as_alice(users, photo, action).await?;
+        let granted = BOBS_VIEWS + EXTRA_VIEWS;
+        let expected = Right { granted, left: EXTRA_VIEWS, spent: BOBS_VIEWS, ..Right::default() };
+        ensure!(right == expected, "bob's right is {right:?} instead of {expected:?}");
+        self.narrator.add_paragraph(format!(
             "Bob has {} of {} views left. The file did not change, and nobody had to send it again.",
             right.left, right.granted
         ));
         Ok(())
     }
 
-    async fn act_as_alice(&self, people: &People, photo: &Photo, action: ImageAction) -> Result<Right> {
-        let answer = people.alice.act(&photo.sealed, action, fresh_id()).await?;
-        answer.right.context("the cluster does not say what the right is now")
+    async fn act_as_alice(&self, users: &TourUsers, photo: &Photo, action: ImageAction) -> Result<Right> {
+        let response = users.alice.act(&photo.sealed, action, new_request_id()).await?;
+        response.right.context("the cluster does not say what the right is now")
     }
 
-    async fn the_coordinator_is_killed(&mut self, people: &People, photo: &Photo) -> Result<NodeId> {
-        self.story.step("The coordinator is killed, and bob opens it all the same");
+    async fn kill_coordinator(&mut self, users: &TourUsers, photo: &Photo) -> Result<NodeId> {
+        self.narrator.start_step("The coordinator is killed, and bob opens it all the same");
         let before = self.cluster.coordinator().await?;
-        let began = now();
-        self.own.kill(before.node)?;
-        let (granted, spent) = (BOBS_VIEWS + MORE_VIEWS, BOBS_VIEWS + 1);
+        let start = now();
+        self.local_cluster.kill(before.node)?;
+        let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
         let right = Right { granted, left: granted - spent, spent, ..Right::default() };
-        let opened = self.must_open(&people.bob, photo, right).await?;
-        let took = now().since(began).as_secs_f64() * 1000.0;
+        let plaintext = self.expect_view(&users.bob, photo, right).await?;
+        let elapsed_ms = now().since(start).as_secs_f64() * 1000.0;
         let after = self.cluster.coordinator().await?;
         ensure!(after > before, "node {} still coordinates in term {}", after.node, after.term);
-        self.story.say(format!(
-            "Node {} coordinated in term {} and was killed (kill -9). {took:.0} ms later bob had the picture: the others had \
+        self.narrator.add_paragraph(format!(
+            "Node {} coordinated in term {} and was killed (kill -9). {elapsed_ms:.0} ms later bob had the picture: the others had \
              elected node {} in term {}, and {} of his {} views was left.",
             before.node, before.term, after.node, after.term, right.left, right.granted
         ));
-        self.story.picture("bob-opens-again.jpg", &opened, "What bob sees, with one node dead")?;
+        self.narrator.add_image("bob-opens-again.jpg", &plaintext, "What bob sees, with one node dead")?;
         Ok(before.node)
     }
 
-    async fn alice_revokes_carol(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Alice revokes carol");
-        let right =
-            self.act_as_alice(people, photo, ImageAction::Revoke { user: people.carol.identity.user() }).await?;
-        let wanted = Right { granted: CAROLS_VIEWS, revoked: CAROLS_VIEWS, is_revoked: true, ..Right::default() };
-        ensure!(right == wanted, "carol's right is {right:?} instead of {wanted:?}");
-        let why = self.must_be_denied(&people.carol, photo).await?;
-        self.story.say(format!(
-            "{} taken back before carol had looked. Carol tries, and the cluster says: {why}.",
-            plural(right.revoked, "view")
+    async fn revoke_carol(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Alice revokes carol");
+        let right = self.act_as_alice(users, photo, ImageAction::Revoke { user: users.carol.identity.user() }).await?;
+        let expected = Right { granted: CAROLS_VIEWS, revoked: CAROLS_VIEWS, is_revoked: true, ..Right::default() };
+        ensure!(right == expected, "carol's right is {right:?} instead of {expected:?}");
+        let reason = self.expect_denial(&users.carol, photo).await?;
+        self.narrator.add_paragraph(format!(
+            "{} taken back before carol had looked. Carol tries, and the cluster says: {reason}.",
+            format_count(right.revoked, "view")
         ));
-        self.story.picture("carol-denied.png", &photo.sealed.bytes, "What carol's program saves")
+        self.narrator.add_image("carol-denied.png", &photo.sealed.bytes, "What carol's program saves")
     }
 
-    async fn a_stranger_is_denied(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("A stranger is denied");
-        let why = self.must_be_denied(&people.mallory, photo).await?;
-        self.story.say(format!(
-            "Mallory is a user like the others, has the file, and asks with a signature of his own. The cluster says: {why}."
+    async fn view_as_unauthorized_user(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("A stranger is denied");
+        let reason = self.expect_denial(&users.mallory, photo).await?;
+        self.narrator.add_paragraph(format!(
+            "Mallory is a user like the others, has the file, and asks with a signature of his own. The cluster says: {reason}."
         ));
-        self.story.picture("mallory-denied.png", &photo.sealed.bytes, "What mallory's program saves")
+        self.narrator.add_image("mallory-denied.png", &photo.sealed.bytes, "What mallory's program saves")
     }
 
-    async fn a_changed_header_is_refused(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("One byte of the header is changed");
-        let changed = with_changed_header(&photo.sealed)?;
-        let file = SealedFile::of(changed.clone(), Limits::default())?;
+    async fn tamper_with_header(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("One byte of the header is changed");
+        let tampered = flip_header_bit(&photo.sealed)?;
+        let file = SealedFile::parse(tampered.clone(), Limits::default())?;
         let (old, new) = (photo.sealed.header.as_bytes(), file.header.as_bytes());
-        let differing: Vec<usize> = (0..old.len().max(new.len())).filter(|at| old.get(*at) != new.get(*at)).collect();
-        ensure!(differing == [CHANGED_BYTE], "the bytes {differing:?} of the header differ");
-        let refused = people.bob.act(&file, ImageAction::View, fresh_id()).await;
-        let error = match refused {
+        let differing: Vec<usize> =
+            (0..old.len().max(new.len())).filter(|offset| old.get(*offset) != new.get(*offset)).collect();
+        ensure!(differing == [TAMPERED_BYTE_OFFSET], "the bytes {differing:?} of the header differ");
+        let result = users.bob.act(&file, ImageAction::View, new_request_id()).await;
+        let error = match result {
             Ok(_) => anyhow::bail!("the cluster released a key for a changed header"),
             Err(error) => error,
         };
-        ensure!(error.refusal() == Some(ProblemCode::BadImage), "it was refused for another reason: {error}");
-        self.story.say(format!(
-            "Byte {CHANGED_BYTE} of {} was {} and is {}; the picture looks as before. Bob, who has a view left, asks with it, and the \
+        ensure!(error.problem_code() == Some(ProblemCode::BadImage), "it was refused for another reason: {error}");
+        self.narrator.add_paragraph(format!(
+            "Byte {TAMPERED_BYTE_OFFSET} of {} was {} and is {}; the picture looks as before. Bob, who has a view left, asks with it, and the \
              cluster says: {}.",
             old.len(),
-            old[CHANGED_BYTE],
-            new[CHANGED_BYTE],
+            old[TAMPERED_BYTE_OFFSET],
+            new[TAMPERED_BYTE_OFFSET],
             error.reason()
         ));
-        self.story.picture("changed.png", &changed, "The same cover, one byte of the header changed")
+        self.narrator.add_image("changed.png", &tampered, "The same cover, one byte of the header changed")
     }
 
-    async fn the_killed_node_comes_back(&mut self, killed: NodeId) -> Result<()> {
-        self.story.step("The killed node comes back");
-        let began = now();
-        self.own.restart(killed)?;
-        let snapshot = until_settled(&mut self.own, &self.observer).await?;
-        self.story.say(format!(
+    async fn restart_killed_node(&mut self, killed: NodeId) -> Result<()> {
+        self.narrator.start_step("The killed node comes back");
+        let start = now();
+        self.local_cluster.restart(killed)?;
+        let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
+        self.narrator.add_paragraph(format!(
             "Node {killed} was Active again {:.0} ms after its start: {}.",
-            now().since(began).as_secs_f64() * 1000.0,
+            now().since(start).as_secs_f64() * 1000.0,
             snapshot.line().replace("  ", ", ").replace('*', " (coordinator)")
         ));
         Ok(())
     }
 
-    async fn bob_leases_a_view(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Bob leases his last view for a journey");
-        let Leased { until, answer } = people.bob.lease(&photo.sealed, 1, LEASED_FOR).await?;
-        let right = answer.right.context("the cluster does not say what is left")?;
-        let (granted, spent) = (BOBS_VIEWS + MORE_VIEWS, BOBS_VIEWS + 1);
-        let wanted = Right { granted, spent, leased: 1, ..Right::default() };
-        ensure!(right == wanted, "bob's right is {right:?} instead of {wanted:?}");
-        self.story.say(format!(
+    async fn lease_view(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Bob leases his last view for a journey");
+        let LeaseOutcome { until: expires, answer: response } = users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
+        let right = response.right.context("the cluster does not say what is left")?;
+        let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
+        let expected = Right { granted, spent, leased: 1, ..Right::default() };
+        ensure!(right == expected, "bob's right is {right:?} instead of {expected:?}");
+        self.narrator.add_paragraph(format!(
             "One view is paid in advance, until {}: {} of {} left, {} spent, {} leased.",
-            local_date(until.0),
+            format_local(expires.0),
             right.left,
             right.granted,
             right.spent,
@@ -396,89 +403,90 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    async fn the_audit_chain_holds(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Alice verifies the audit chain");
-        let told = self.account(people, photo).await?;
-        audit::verify(&told).context("the audit chain does not hold")?;
-        let link = told.link.to_string();
-        self.story.say(format!(
+    async fn verify_audit_chain(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Alice verifies the audit chain");
+        let report = self.fetch_audit_report(users, photo).await?;
+        audit::verify(&report).context("the audit chain does not hold")?;
+        let head_hash = report.link.to_string();
+        self.narrator.add_paragraph(format!(
             "{} hang together, each with the hash of the one before; doing them all once more ends where the cluster says, at {}….",
-            count(told.entries, "entry", "entries"),
-            &link[..16]
+            pluralize(report.entries, "entry", "entries"),
+            &head_hash[..16]
         ));
-        for (user, right) in &told.rights {
+        for (user, right) in &report.rights {
             let Right { granted, left, spent, revoked, burnt, leased, .. } = right;
-            ensure!(right.is_conserved(), "views of {} were lost or made up: {right:?}", people.name_of(*user));
-            self.story.say(format!(
+            ensure!(right.is_conserved(), "views of {} were lost or made up: {right:?}", users.name_of(*user));
+            self.narrator.add_paragraph(format!(
                 "{}: {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burnt + {leased} leased",
-                people.name_of(*user)
+                users.name_of(*user)
             ));
         }
         // Modifying any entry must break the chain.
-        let mut altered = told;
-        if let Some(entry) = altered.audit.first_mut() {
-            entry.at = Date(entry.at.0 + 1);
+        let mut tampered = report;
+        if let Some(entry) = tampered.audit.first_mut() {
+            entry.at = UnixMillis(entry.at.0 + 1);
         }
-        let fault = audit::verify(&altered).err().context("a changed entry was not noticed")?;
-        self.story.say(format!("Had somebody moved the first view by a millisecond: {fault}."));
+        let error = audit::verify(&tampered).err().context("a changed entry was not noticed")?;
+        self.narrator.add_paragraph(format!("Had somebody moved the first view by a millisecond: {error}."));
         Ok(())
     }
 
-    async fn the_replicas_are_equal(&mut self) -> Result<()> {
-        self.story.step("The replicas are equal");
-        let StateHash { commit, hash } = until_equal(&self.cluster).await?;
-        self.story.say(format!(
+    async fn compare_replicas(&mut self) -> Result<()> {
+        self.narrator.start_step("The replicas are equal");
+        let StateHash { commit, hash } = wait_for_convergence(&self.cluster).await?;
+        self.narrator.add_paragraph(format!(
             "{} have applied {commit} entries each, and all they know has one hash: {}….",
-            plural(NODES.into(), "node"),
+            format_count(NODES.into(), "node"),
             &hash[..16]
         ));
         Ok(())
     }
 
-    fn bob_opens_without_a_node(&mut self, people: &People, photo: &Photo) -> Result<()> {
-        self.story.step("Every node is stopped, and bob opens it with the leased view");
-        self.own.end_nodes();
-        let store = LeaseStore::of(&people.bob.identity)?;
-        let spend = || store.spend(photo.sealed.image, Date(unix_millis()), |released| open_original(photo, released));
-        let (opened, left) = spend()?;
-        self.story.say(format!(
+    fn view_offline(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+        self.narrator.start_step("Every node is stopped, and bob opens it with the leased view");
+        self.local_cluster.stop_nodes();
+        let store = LeaseStore::open(&users.bob.identity)?;
+        let spend =
+            || store.spend(photo.sealed.image, UnixMillis(unix_millis()), |view_key| open_original(photo, view_key));
+        let (plaintext, left) = spend()?;
+        self.narrator.add_paragraph(format!(
             "No node runs any more. Bob's machine had the key under his own, and opened the picture; {} left.",
-            plural(left, "leased view")
+            format_count(left, "leased view")
         ));
-        let again = spend().err().context("a spent lease opened once more")?;
-        let is_spent = again.downcast_ref().is_some_and(|error| matches!(error, LeaseError::Spent));
-        ensure!(is_spent, "the lease was refused for another reason: {again:#}");
-        self.story.say(format!("Once more: {again}."));
-        self.story.picture("bob-offline.jpg", &opened, "What bob sees with no node reached")
+        let retry_error = spend().err().context("a spent lease opened once more")?;
+        let is_spent = retry_error.downcast_ref().is_some_and(|error| matches!(error, LeaseError::Spent));
+        ensure!(is_spent, "the lease was refused for another reason: {retry_error:#}");
+        self.narrator.add_paragraph(format!("Once more: {retry_error}."));
+        self.narrator.add_image("bob-offline.jpg", &plaintext, "What bob sees with no node reached")
     }
 }
 
 /// Unseals the photo and verifies that it matches Alice's original.
-fn open_original(photo: &Photo, released: &Released) -> Result<Vec<u8>> {
-    let opened = photo.sealed.open(released)?;
-    check_original(photo, &opened, released)?;
-    Ok(opened)
+fn open_original(photo: &Photo, view_key: &ViewKey) -> Result<Vec<u8>> {
+    let plaintext = photo.sealed.open(view_key)?;
+    check_original(photo, &plaintext, view_key)?;
+    Ok(plaintext)
 }
 
-fn check_original(photo: &Photo, opened: &[u8], released: &Released) -> Result<()> {
-    crate::verifier::same_bytes(opened, &photo.picture.bytes).map_err(anyhow::Error::msg)?;
-    ensure!(released.name == photo.picture.name, "the locked picture holds \"{}\"", released.name);
+fn check_original(photo: &Photo, plaintext: &[u8], view_key: &ViewKey) -> Result<()> {
+    crate::verifier::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
+    ensure!(view_key.name == photo.original.name, "the locked picture holds \"{}\"", view_key.name);
     Ok(())
 }
 
 /// Re-encodes the sealed image as a JPEG, as a chat app would.
-fn recompressed(sealed: &[u8]) -> Result<Bytes> {
+fn recompress(sealed: &[u8]) -> Result<Bytes> {
     let mut file = std::io::Cursor::new(Vec::new());
     image::load_from_memory(sealed)?.to_rgb8().write_to(&mut file, image::ImageFormat::Jpeg)?;
     Ok(file.into_inner().into())
 }
 
 /// Flips one header bit in the sealed image and re-encodes it losslessly.
-fn with_changed_header(sealed: &SealedFile) -> Result<Bytes> {
+fn flip_header_bit(sealed: &SealedFile) -> Result<Bytes> {
     let banner_rows = image_cloud_image::inspect(&sealed.bytes, &sealed.limits)?.banner_rows as usize;
     let mut pixels = image::load_from_memory_with_format(&sealed.bytes, image::ImageFormat::Png)?.to_rgb8();
     // Below the banner, each sample carries four bits, high nibble first.
-    let sample = banner_rows * pixels.width() as usize * 3 + 2 * CHANGED_BYTE;
+    let sample = banner_rows * pixels.width() as usize * 3 + 2 * TAMPERED_BYTE_OFFSET;
     *pixels.get_mut(sample).context("the locked picture has no such sample")? ^= 1;
     let mut file = std::io::Cursor::new(Vec::new());
     pixels.write_to(&mut file, image::ImageFormat::Png)?;

@@ -8,68 +8,68 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use crate::report::html::escape;
-use crate::report::text::wrapped;
+use crate::report::text::wrap_text;
 use crate::terminal;
 
 const STYLE: &str = include_str!("tour.css");
-const PAGE: &str = "index.html";
+const PAGE_FILE_NAME: &str = "index.html";
 
 /// Prints and records the tour's steps.
 #[derive(Debug)]
-pub struct Story {
+pub struct Narrator {
     directory: PathBuf,
-    steps: Vec<Step>,
-    pictures: usize,
+    steps: Vec<TourStep>,
+    image_count: usize,
 }
 
 #[derive(Debug)]
-struct Step {
+struct TourStep {
     title: String,
     paragraphs: Vec<String>,
-    pictures: Vec<Figure>,
+    images: Vec<CaptionedImage>,
 }
 
 #[derive(Debug)]
-struct Figure {
+struct CaptionedImage {
     file: String,
     caption: String,
 }
 
-impl Story {
+impl Narrator {
     /// Creates a narrator that writes its images and page to `directory`.
-    pub fn new(directory: &Path) -> Story {
-        Story { directory: directory.to_owned(), steps: Vec::new(), pictures: 0 }
+    pub fn new(directory: &Path) -> Narrator {
+        Narrator { directory: directory.to_owned(), steps: Vec::new(), image_count: 0 }
     }
 
-    pub fn step(&mut self, title: &str) {
-        self.steps.push(Step { title: title.to_owned(), paragraphs: Vec::new(), pictures: Vec::new() });
+    pub fn start_step(&mut self, title: &str) {
+        self.steps.push(TourStep { title: title.to_owned(), paragraphs: Vec::new(), images: Vec::new() });
         print(&format!("\n{}. {title}\n", self.steps.len()));
     }
 
     /// Prints a paragraph and appends it to the current step.
-    pub fn say(&mut self, text: impl Into<String>) {
+    pub fn add_paragraph(&mut self, text: impl Into<String>) {
         let text = text.into();
-        print(&(wrapped("   ", &text, terminal::columns()) + "\n"));
+        print(&(wrap_text("   ", &text, terminal::columns()) + "\n"));
         if let Some(step) = self.steps.last_mut() {
             step.paragraphs.push(text);
         }
     }
 
     /// Saves an image for the current step. The file name is prefixed with a sequence number.
-    pub fn picture(&mut self, name: &str, bytes: &[u8], caption: &str) -> Result<()> {
-        self.pictures += 1;
-        let file = format!("{}-{name}", self.pictures);
+    pub fn add_image(&mut self, name: &str, bytes: &[u8], caption: &str) -> Result<()> {
+        self.image_count += 1;
+        let file = format!("{}-{name}", self.image_count);
         let path = self.directory.join(&file);
         fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
         print(&format!("   picture {}: {caption}\n", path.display()));
         if let Some(step) = self.steps.last_mut() {
-            step.pictures.push(Figure { file, caption: caption.to_owned() });
+            step.images.push(CaptionedImage { file, caption: caption.to_owned() });
         }
         Ok(())
     }
 
     /// Returns the current step's number and title, for error context.
-    pub fn place(&self) -> String {
+    pub fn describe_current_step(&self) -> String {
         self.steps
             .last()
             .map_or_else(|| "at the start".to_owned(), |step| format!("step {} ({})", self.steps.len(), step.title))
@@ -77,12 +77,12 @@ impl Story {
 
     /// Writes the HTML page and returns its path. If the tour failed, the page shows `failure` as the reason.
     pub fn finish(&self, failure: Option<&str>) -> Result<PathBuf> {
-        let path = self.directory.join(PAGE);
-        fs::write(&path, self.page(failure)).with_context(|| format!("cannot write {}", path.display()))?;
+        let path = self.directory.join(PAGE_FILE_NAME);
+        fs::write(&path, self.render_page(failure)).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     }
 
-    fn page(&self, failure: Option<&str>) -> String {
+    fn render_page(&self, failure: Option<&str>) -> String {
         let mut steps = String::new();
         for step in &self.steps {
             // Writing to a String never fails.
@@ -90,7 +90,7 @@ impl Story {
             for paragraph in &step.paragraphs {
                 let _ = writeln!(steps, "<p>{}</p>", escape(paragraph));
             }
-            for Figure { file, caption } in &step.pictures {
+            for CaptionedImage { file, caption } in &step.images {
                 let (file, caption) = (escape(file), escape(caption));
                 let _ = writeln!(
                     steps,
@@ -101,7 +101,7 @@ impl Story {
             steps.push_str("</li>\n");
         }
         let failure = failure
-            .map(|why| format!("<p class=\"broke\">The tour broke off here: {}</p>\n", escape(why)))
+            .map(|reason| format!("<p class=\"broke\">The tour broke off here: {}</p>\n", escape(reason)))
             .unwrap_or_default();
         format!(
             "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
@@ -124,22 +124,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_shows_the_steps_in_order_with_the_same_words_and_numbered_pictures() {
+    fn page_lists_steps_in_order_with_escaped_text_and_numbered_images() {
         let directory = tempfile::tempdir().unwrap();
-        let mut story = Story::new(directory.path());
-        story.step("Alice seals");
-        story.say("bob gets 3 views & carol <1>");
-        story.picture("photo.jpg", b"photo", "the original").unwrap();
-        story.step("Bob opens");
-        story.picture("bob.jpg", b"bob", "what bob sees").unwrap();
-        assert_eq!(story.place(), "step 2 (Bob opens)");
+        let mut narrator = Narrator::new(directory.path());
+        narrator.start_step("Alice seals");
+        narrator.add_paragraph("bob gets 3 views & carol <1>");
+        narrator.add_image("photo.jpg", b"photo", "the original").unwrap();
+        narrator.start_step("Bob opens");
+        narrator.add_image("bob.jpg", b"bob", "what bob sees").unwrap();
+        assert_eq!(narrator.describe_current_step(), "step 2 (Bob opens)");
         assert_eq!(fs::read(directory.path().join("2-bob.jpg")).unwrap(), b"bob");
-        let path = story.finish(Some("nobody <answered>")).unwrap();
+        let path = narrator.finish(Some("nobody <answered>")).unwrap();
         let page = fs::read_to_string(path).unwrap();
-        let places =
+        let positions =
             ["Alice seals", "bob gets 3 views &amp; carol &lt;1&gt;", "src=\"1-photo.jpg\"", "src=\"2-bob.jpg\""]
-                .map(|part| page.find(part).unwrap_or_else(|| panic!("{part} is missing in {page}")));
-        assert!(places.is_sorted());
+                .map(|fragment| page.find(fragment).unwrap_or_else(|| panic!("{fragment} is missing in {page}")));
+        assert!(positions.is_sorted());
         assert!(page.contains("broke off here: nobody &lt;answered&gt;"));
         assert!(!page.contains("http") && !page.contains("<script"), "the page needs no network and no script");
     }

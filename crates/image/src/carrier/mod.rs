@@ -25,9 +25,9 @@ use crate::limits::Limits;
 pub(crate) const LAYOUT_CHUNK: [u8; 4] = *b"icLS";
 
 /// The trailing bytes of an empty stored block, which leaves the stream byte-aligned.
-pub(crate) const EMPTY_STORED: [u8; 4] = [0, 0, 0xff, 0xff];
+pub(crate) const EMPTY_STORED_BLOCK: [u8; 4] = [0, 0, 0xff, 0xff];
 /// Maximum length of a stored deflate block.
-const LONGEST_STORED: usize = 65_535;
+const MAX_STORED_BLOCK_BYTES: usize = 65_535;
 
 /// The dimensions of the banner and data areas in a sealed image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Layout {
 
     /// Returns the number of rows per segment. The last segment may have fewer.
     pub const fn rows_per_segment(&self) -> usize {
-        LONGEST_STORED / self.raw_row_bytes()
+        MAX_STORED_BLOCK_BYTES / self.raw_row_bytes()
     }
 
     /// Returns the number of data bytes per segment. The last segment may have fewer.
@@ -70,17 +70,17 @@ impl Layout {
 
 /// Chooses the image dimensions for `data_bytes`: the smallest width at which the banner takes up at least a third of
 /// the height, so that it is legible in a thumbnail.
-pub(crate) fn plan<'a>(
+pub(crate) fn plan_layout<'a>(
     data_bytes: usize,
     cover: &'a Cover,
     limits: &Limits,
 ) -> Result<(Layout, &'a Banner), ImageError> {
     let pixels = (data_bytes as u64 * 2).div_ceil(3);
-    let number = WIDTHS.iter().position(|&width| u64::from(width).pow(2) >= pixels).unwrap_or(WIDTHS.len() - 1);
-    let width = WIDTHS[number];
+    let width_index = WIDTHS.iter().position(|&width| u64::from(width).pow(2) >= pixels).unwrap_or(WIDTHS.len() - 1);
+    let width = WIDTHS[width_index];
     // Check the limits before rendering the banner, whose height is at most half the image width.
     let data_rows = u32::try_from(pixels.div_ceil(u64::from(width))).unwrap_or(u32::MAX).max(1);
     limits.check_pixels(width, data_rows.saturating_add(width / 2))?;
-    let banner = cover.banner(number);
+    let banner = cover.banner(width_index);
     Ok((Layout { width, banner_rows: banner.rows, data_rows }, banner))
 }

@@ -1,18 +1,20 @@
 //! Reads sealed images. Files from this crate's writer take a fast path that reads the segments directly. Files
 //! re-encoded by other software are fully decoded.
 
-use image_cloud_base::protocol::job::SealForm;
+use image_cloud_base::protocol::job::SealFormat;
 
-use crate::buffer_pool::Scratch;
-use crate::carrier::huffman::{END, FILTER, HEAD, HEAD_BITS, PAIR_BITS, Tables, tables};
-use crate::carrier::{EMPTY_STORED, LAYOUT_CHUNK, Layout};
+use crate::buffer_pool::BufferPool;
+use crate::carrier::huffman::{
+    BLOCK_HEADER, BLOCK_HEADER_BITS, END_OF_BLOCK_CODE, FILTER_BYTE_CODE, HuffmanTables, MAX_PAIR_BITS, tables,
+};
+use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, Layout};
 use crate::decode::decode;
 use crate::error::ImageError;
 use crate::format::Format;
-use crate::layout::{LOCATOR, WIDTHS};
+use crate::layout::{LOCATOR_MAGIC, WIDTHS};
 use crate::limits::Limits;
 use crate::lsb::read_nibbles;
-use crate::png::writer::Code;
+use crate::png::writer::HuffmanCode;
 use crate::png::{Chunks, SIGNATURE};
 use crate::probe::probe;
 
@@ -22,22 +24,22 @@ pub(crate) struct Container<'a> {
     file: &'a [u8],
     pub layout: Layout,
     /// The data encoding, or `None` if other software re-encoded the file.
-    pub form: Option<SealForm>,
-    source: Source,
+    pub form: Option<SealFormat>,
+    source: DataSource,
 }
 
 #[derive(Debug)]
-enum Source {
+enum DataSource {
     /// The start and end offset of each segment in the file.
     Segments(Vec<(usize, usize)>),
     /// The data extracted from a fully decoded image.
-    Data(Vec<u8>),
+    Decoded(Vec<u8>),
 }
 
 impl<'a> Container<'a> {
     /// Recognizes a file from this crate's writer by its chunk structure, without decoding. Allocation is bounded by
     /// the file length. Checksums are skipped, because the sealed data is authenticated.
-    pub fn direct(file: &'a [u8], limits: &Limits) -> Option<Self> {
+    pub fn parse_native(file: &'a [u8], limits: &Limits) -> Option<Self> {
         if !file.starts_with(&SIGNATURE) {
             return None;
         }
@@ -49,40 +51,40 @@ impl<'a> Container<'a> {
         if rest != [8, 2, 0, 0, 0] || !WIDTHS.contains(&width) || limits.check_pixels(width, height).is_err() {
             return None;
         }
-        let rows = chunks.next().filter(|chunk| chunk.kind == LAYOUT_CHUNK)?;
-        let banner_rows = u32::from_be_bytes(rows.data.try_into().ok()?);
+        let layout_chunk = chunks.next().filter(|chunk| chunk.kind == LAYOUT_CHUNK)?;
+        let banner_rows = u32::from_be_bytes(layout_chunk.data.try_into().ok()?);
         let data_rows = height.checked_sub(banner_rows).filter(|&rows| rows > 0)?;
         let layout = Layout { width, banner_rows, data_rows };
 
-        let mut data: Vec<(usize, usize)> = Vec::new();
-        let mut ended = false;
+        let mut idat_ranges: Vec<(usize, usize)> = Vec::new();
+        let mut has_ended = false;
         for chunk in chunks {
             match &chunk.kind {
-                b"IDAT" if !ended => data.push((chunk.start, chunk.start + chunk.data.len())),
-                b"IEND" if !ended => ended = true,
+                b"IDAT" if !has_ended => idat_ranges.push((chunk.start, chunk.start + chunk.data.len())),
+                b"IEND" if !has_ended => has_ended = true,
                 _ => return None,
             }
         }
-        let count = (data_rows as usize).div_ceil(layout.rows_per_segment());
+        let segment_count = (data_rows as usize).div_ceil(layout.rows_per_segment());
         // The last chunk holds the checksum.
-        data.pop()?;
-        let segments = data.split_off(data.len().checked_sub(count).filter(|_| ended)?);
-        let (first, _) = *segments.first()?;
-        let form = if *file.get(first)? == 0 { SealForm::Stored } else { SealForm::Compact };
-        let container = Container { file, layout, form: Some(form), source: Source::Segments(Vec::new()) };
-        let long_enough = segments.iter().enumerate().all(|(index, &(start, end))| {
+        idat_ranges.pop()?;
+        let segments = idat_ranges.split_off(idat_ranges.len().checked_sub(segment_count).filter(|_| has_ended)?);
+        let (first_offset, _) = *segments.first()?;
+        let form = if *file.get(first_offset)? == 0 { SealFormat::Stored } else { SealFormat::Compact };
+        let container = Container { file, layout, form: Some(form), source: DataSource::Segments(Vec::new()) };
+        let has_valid_lengths = segments.iter().enumerate().all(|(index, &(start, end))| {
             let bytes = container.segment_bytes(index);
             match form {
-                SealForm::Stored => end - start == 5 + bytes / layout.row_bytes() * layout.raw_row_bytes(),
-                SealForm::Compact => end - start > bytes,
+                SealFormat::Stored => end - start == 5 + bytes / layout.row_bytes() * layout.raw_row_bytes(),
+                SealFormat::Compact => end - start > bytes,
             }
         });
-        long_enough.then_some(Container { source: Source::Segments(segments), ..container })
+        has_valid_lengths.then_some(Container { source: DataSource::Segments(segments), ..container })
     }
 
     /// Decodes a losslessly re-encoded file, and finds the locator in its samples.
-    pub fn decoded(file: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
-        match Format::of(file) {
+    pub fn decode_reencoded(file: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
+        match Format::detect(file) {
             Some(Format::Png | Format::WebP) => {}
             Some(_) => return Err(ImageError::NotSealed),
             None if file.is_empty() => return Err(ImageError::Empty),
@@ -92,65 +94,66 @@ impl<'a> Container<'a> {
         if probe.animated || probe.width < WIDTHS[0] || !probe.width.is_multiple_of(16) {
             return Err(ImageError::NotSealed);
         }
-        let decoded = decode(file, &probe, limits, &mut Scratch::new(0))?.with_8_bits();
+        let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?.into_8_bit();
         let samples = match decoded.channels() {
             3 => decoded.samples,
             4 => decoded.samples.chunks_exact(4).flat_map(|pixel| [pixel[0], pixel[1], pixel[2]]).collect(),
             _ => return Err(ImageError::NotSealed),
         };
-        let mut found = [0; 8];
-        read_nibbles(&samples[..16], &mut found);
-        let [a, b, c, d, e, f, g, h] = found;
+        let mut locator = [0; 8];
+        read_nibbles(&samples[..16], &mut locator);
+        let [a, b, c, d, e, f, g, h] = locator;
         let banner_rows = u32::from_be_bytes([e, f, g, h]);
         let (width, height) = (decoded.info.width, decoded.info.height);
-        if [a, b, c, d] != LOCATOR || banner_rows >= height {
+        if [a, b, c, d] != LOCATOR_MAGIC || banner_rows >= height {
             return Err(ImageError::NotSealed);
         }
         let layout = Layout { width, banner_rows, data_rows: height - banner_rows };
         let mut data = vec![0; layout.data_bytes()];
         read_nibbles(&samples[samples.len() - 2 * data.len()..], &mut data);
-        Ok(Container { file, layout, form: None, source: Source::Data(data) })
+        Ok(Container { file, layout, form: None, source: DataSource::Decoded(data) })
     }
 
     /// Returns the number of data bytes in segment `index`.
     fn segment_bytes(&self, index: usize) -> usize {
-        let before = index * self.layout.segment_bytes();
-        self.layout.segment_bytes().min(self.layout.data_bytes() - before)
+        let offset = index * self.layout.segment_bytes();
+        self.layout.segment_bytes().min(self.layout.data_bytes() - offset)
     }
 
     /// Returns at least the first `length` bytes of data, rounded up to complete segments. Returns `None` if a segment
     /// is not in the native format or the data is too short.
-    pub fn beginning(&self, length: usize) -> Option<Vec<u8>> {
+    pub fn read_prefix(&self, length: usize) -> Option<Vec<u8>> {
         match &self.source {
-            Source::Data(data) => data.get(..length).map(<[u8]>::to_vec),
-            Source::Segments(segments) => {
-                let count = length.div_ceil(self.layout.segment_bytes());
-                let mut data = vec![0; (0..count.min(segments.len())).map(|index| self.segment_bytes(index)).sum()];
-                self.read_segments(segments.get(..count)?, &mut data)?;
+            DataSource::Decoded(data) => data.get(..length).map(<[u8]>::to_vec),
+            DataSource::Segments(segments) => {
+                let segment_count = length.div_ceil(self.layout.segment_bytes());
+                let mut data =
+                    vec![0; (0..segment_count.min(segments.len())).map(|index| self.segment_bytes(index)).sum()];
+                self.read_segments(segments.get(..segment_count)?, &mut data)?;
                 (data.len() >= length).then_some(data)
             }
         }
     }
 
-    /// Returns `length` bytes of data starting at offset `skip`. `beginning` must be the result of [`Self::beginning`]
+    /// Returns `length` bytes of data starting at offset `skip`. `prefix` must be the result of [`Self::read_prefix`]
     /// for at least `skip` bytes, and is not decoded again.
-    pub fn payload(self, beginning: &[u8], skip: usize, length: usize) -> Option<Vec<u8>> {
+    pub fn read_payload(self, prefix: &[u8], skip: usize, length: usize) -> Option<Vec<u8>> {
         if skip.checked_add(length)? > self.layout.data_bytes() {
             return None;
         }
         match self.source {
-            Source::Data(mut data) => {
+            DataSource::Decoded(mut data) => {
                 data.truncate(skip + length);
                 data.drain(..skip);
                 Some(data)
             }
-            Source::Segments(ref segments) => {
-                let read = beginning.len().div_ceil(self.layout.segment_bytes());
+            DataSource::Segments(ref segments) => {
+                let segments_read = prefix.len().div_ceil(self.layout.segment_bytes());
                 // The data area is padded to complete rows, so it may be longer than the payload.
-                let known = beginning.len() - skip;
-                let mut data = vec![0; known + self.layout.data_bytes() - beginning.len()];
-                data[..known].copy_from_slice(&beginning[skip..]);
-                self.read_segments(&segments[read..], &mut data[known..])?;
+                let prefix_payload_len = prefix.len() - skip;
+                let mut data = vec![0; prefix_payload_len + self.layout.data_bytes() - prefix.len()];
+                data[..prefix_payload_len].copy_from_slice(&prefix[skip..]);
+                self.read_segments(&segments[segments_read..], &mut data[prefix_payload_len..])?;
                 data.truncate(length);
                 Some(data)
             }
@@ -160,11 +163,11 @@ impl<'a> Container<'a> {
     /// Decodes consecutive segments. Only the last one may be partial.
     fn read_segments(&self, segments: &[(usize, usize)], data: &mut [u8]) -> Option<()> {
         let size = self.layout.segment_bytes();
-        if self.form == Some(SealForm::Stored) {
+        if self.form == Some(SealFormat::Stored) {
             return segments
                 .iter()
                 .zip(data.chunks_mut(size))
-                .try_for_each(|(segment, data)| self.stored(*segment, data));
+                .try_for_each(|(segment, data)| self.read_stored_segment(*segment, data));
         }
         let (mut segments, mut data) = (segments, data);
         segments = self.read_groups::<8>(segments, &mut data)?;
@@ -172,7 +175,7 @@ impl<'a> Container<'a> {
         segments = self.read_groups::<2>(segments, &mut data)?;
         segments = self.read_groups::<1>(segments, &mut data)?;
         // The image's last segment may be partial.
-        segments.first().map_or(Some(()), |last| self.compact(tables(), [*last], [data]))
+        segments.first().map_or(Some(()), |last| self.read_compact_segments(tables(), [*last], [data]))
     }
 
     /// Decodes full segments in groups of `N`, and returns the remaining segments.
@@ -186,19 +189,19 @@ impl<'a> Container<'a> {
         while let Some((group, rest)) = segments.split_first_chunk::<N>()
             && data.len() >= N * size
         {
-            let (now, later) = std::mem::take(data).split_at_mut(N * size);
-            let mut parts = now.chunks_exact_mut(size);
-            self.compact(tables(), *group, std::array::from_fn(|_| parts.next().unwrap_or_default()))?;
-            (segments, *data) = (rest, later);
+            let (group_data, remaining_data) = std::mem::take(data).split_at_mut(N * size);
+            let mut parts = group_data.chunks_exact_mut(size);
+            self.read_compact_segments(tables(), *group, std::array::from_fn(|_| parts.next().unwrap_or_default()))?;
+            (segments, *data) = (rest, remaining_data);
         }
         Some(segments)
     }
 
-    fn stored(&self, (start, end): (usize, usize), data: &mut [u8]) -> Option<()> {
-        let (head, raw) = self.file.get(start..end)?.split_first_chunk::<5>()?;
+    fn read_stored_segment(&self, (start, end): (usize, usize), data: &mut [u8]) -> Option<()> {
+        let (block_header, raw) = self.file.get(start..end)?.split_first_chunk::<5>()?;
         let length = u16::try_from(raw.len()).ok()?;
         let [l0, l1] = length.to_le_bytes();
-        if *head != [0, l0, l1, !l0, !l1] {
+        if *block_header != [0, l0, l1, !l0, !l1] {
             return None;
         }
         let rows = raw.chunks_exact(self.layout.raw_row_bytes()).zip(data.chunks_exact_mut(self.layout.row_bytes()));
@@ -212,39 +215,45 @@ impl<'a> Container<'a> {
     }
 
     /// Decodes `N` equally sized segments, interleaved.
-    fn compact<const N: usize>(
+    fn read_compact_segments<const N: usize>(
         &self,
-        tables: &Tables,
+        tables: &HuffmanTables,
         segments: [(usize, usize); N],
         mut data: [&mut [u8]; N],
     ) -> Option<()> {
         let file = self.file;
-        let mut lanes = segments.map(|(start, _)| Lane { position: 8 * (start + HEAD.len()) });
-        for (lane, (start, _)) in lanes.iter_mut().zip(segments) {
-            if file.get(start..start + HEAD.len())? != HEAD || !lane.skip(file, HEAD_BITS)? {
+        let mut readers = segments.map(|(start, _)| BitReader { position: 8 * (start + BLOCK_HEADER.len()) });
+        for (reader, (start, _)) in readers.iter_mut().zip(segments) {
+            if file.get(start..start + BLOCK_HEADER.len())? != BLOCK_HEADER
+                || !reader.consume_code(file, BLOCK_HEADER_BITS)?
+            {
                 return None;
             }
         }
         let row_bytes = self.layout.row_bytes();
         for row in 0..data[0].len() / row_bytes {
-            for lane in &mut lanes {
-                if !lane.skip(file, FILTER)? {
+            for reader in &mut readers {
+                if !reader.consume_code(file, FILTER_BYTE_CODE)? {
                     return None;
                 }
             }
-            for at in (row * row_bytes..(row + 1) * row_bytes).step_by(4) {
-                for (lane, data) in lanes.iter_mut().zip(&mut data) {
-                    let four = lane.four_bytes(file, &tables.pairs)?;
-                    *data.get_mut(at..)?.first_chunk_mut::<4>()? = four;
+            for offset in (row * row_bytes..(row + 1) * row_bytes).step_by(4) {
+                for (reader, data) in readers.iter_mut().zip(&mut data) {
+                    let bytes = reader.read_four_bytes(file, &tables.decode_table)?;
+                    *data.get_mut(offset..)?.first_chunk_mut::<4>()? = bytes;
                 }
             }
         }
-        for (lane, (_, end)) in lanes.iter_mut().zip(segments) {
+        for (reader, (_, end)) in readers.iter_mut().zip(segments) {
             // A segment ends with the end-of-block code, the three header bits of an empty stored block, and that
             // block's byte-aligned trailer.
-            let is_end = lane.skip(file, END)? && lane.skip(file, Code { bits: 0, length: 3 })?;
-            let rest = lane.position.div_ceil(8);
-            if !is_end || rest + EMPTY_STORED.len() != end || file.get(rest..end)? != EMPTY_STORED {
+            let is_end = reader.consume_code(file, END_OF_BLOCK_CODE)?
+                && reader.consume_code(file, HuffmanCode { bits: 0, length: 3 })?;
+            let trailer_start = reader.position.div_ceil(8);
+            if !is_end
+                || trailer_start + EMPTY_STORED_BLOCK.len() != end
+                || file.get(trailer_start..end)? != EMPTY_STORED_BLOCK
+            {
                 return None;
             }
         }
@@ -253,18 +262,18 @@ impl<'a> Container<'a> {
 }
 
 /// Returns whether every chunk of a PNG file has a valid CRC.
-pub(crate) fn is_intact(file: &[u8]) -> bool {
-    Chunks::new(file).all(|chunk| chunk.is_intact())
+pub(crate) fn has_valid_checksums(file: &[u8]) -> bool {
+    Chunks::new(file).all(|chunk| chunk.has_valid_crc())
 }
 
 /// An LSB-first bit reader. It stores only its position, so that many readers fit in registers.
 #[derive(Clone, Copy, Debug)]
-struct Lane {
+struct BitReader {
     /// Bit offset in the file.
     position: usize,
 }
 
-impl Lane {
+impl BitReader {
     /// Returns at least the next 57 bits.
     #[inline(always)]
     fn peek(self, file: &[u8]) -> Option<u64> {
@@ -274,26 +283,26 @@ impl Lane {
 
     /// Consumes as many bits as `code` has, and returns whether they matched it.
     #[inline(always)]
-    fn skip(&mut self, file: &[u8], code: Code) -> Option<bool> {
-        let is_next = self.peek(file)? & ((1 << code.length) - 1) == u64::from(code.bits);
+    fn consume_code(&mut self, file: &[u8], code: HuffmanCode) -> Option<bool> {
+        let matches = self.peek(file)? & ((1 << code.length) - 1) == u64::from(code.bits);
         self.position += usize::from(code.length);
-        Some(is_next)
+        Some(matches)
     }
 
     /// Decodes eight samples (at most 40 bits) into four data bytes.
     #[inline(always)]
-    fn four_bytes(&mut self, file: &[u8], pairs: &[u16; 1 << PAIR_BITS]) -> Option<[u8; 4]> {
+    fn read_four_bytes(&mut self, file: &[u8], pairs: &[u16; 1 << MAX_PAIR_BITS]) -> Option<[u8; 4]> {
         let mut bits = self.peek(file)?;
-        let (mut four, mut taken) = ([0; 4], 0u32);
-        for byte in &mut four {
-            let entry = pairs[bits as usize % (1 << PAIR_BITS)];
+        let (mut bytes, mut consumed_bits) = ([0; 4], 0u32);
+        for byte in &mut bytes {
+            let entry = pairs[bits as usize % (1 << MAX_PAIR_BITS)];
             *byte = (entry >> 8) as u8;
             bits >>= entry & 63;
             // The low six bits accumulate the code lengths. The upper bits accumulate garbage, which is masked off
             // below.
-            taken += u32::from(entry);
+            consumed_bits += u32::from(entry);
         }
-        self.position += (taken & 63) as usize;
-        Some(four)
+        self.position += (consumed_bits & 63) as usize;
+        Some(bytes)
     }
 }

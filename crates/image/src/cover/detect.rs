@@ -7,8 +7,8 @@
 
 use std::ops::Range;
 
-use crate::buffer_pool::Scratch;
-use crate::cover::draw::Drawing;
+use crate::buffer_pool::BufferPool;
+use crate::cover::draw::BannerRenderer;
 use crate::decode::decode;
 use crate::limits::Limits;
 use crate::probe::probe;
@@ -16,109 +16,109 @@ use crate::probe::probe;
 const COLUMNS: usize = 64;
 const ROWS: usize = 32;
 /// Narrower images have too few pixels per cell.
-const NARROWEST: u32 = 96;
+const MIN_WIDTH: u32 = 96;
 /// Maximum width at which the reference banner is rendered. At this width, a pixel is already a small fraction of a
 /// cell.
-const WIDEST_DRAWN: u32 = 1024;
+const MAX_REFERENCE_WIDTH: u32 = 1024;
 /// Halfway between the most degraded copies and the closest lookalikes in the tests below.
-const LEAST_CORRELATION: f64 = 0.8;
+const MIN_CORRELATION: f64 = 0.8;
 /// Maximum mean absolute difference between cells, on a scale of 0 to 255.
-const MOST_DIFFERENCE: f64 = 30.0;
+const MAX_DIFFERENCE: f64 = 30.0;
 
 /// Returns whether the image shows the Access Denied banner. Returns false if it cannot be decoded within `limits`.
-pub(crate) fn shows_banner(file: &[u8], limits: &Limits) -> bool {
-    likeness(file, limits)
-        .is_some_and(|likeness| likeness.correlation >= LEAST_CORRELATION && likeness.difference <= MOST_DIFFERENCE)
+pub(crate) fn contains_banner(file: &[u8], limits: &Limits) -> bool {
+    measure_similarity(file, limits)
+        .is_some_and(|similarity| similarity.correlation >= MIN_CORRELATION && similarity.difference <= MAX_DIFFERENCE)
 }
 
 /// How closely an image resembles the banner.
 #[derive(Clone, Copy, Debug)]
-struct Likeness {
+struct Similarity {
     /// Pearson correlation, from -1 to 1.
     correlation: f64,
     /// Mean absolute difference between cells, on a scale of 0 to 255.
     difference: f64,
 }
 
-fn likeness(file: &[u8], limits: &Limits) -> Option<Likeness> {
+fn measure_similarity(file: &[u8], limits: &Limits) -> Option<Similarity> {
     let probe = probe(file, limits).ok()?;
-    let is_of_shape = probe.width >= NARROWEST && u64::from(probe.height) * 2 + 4 >= u64::from(probe.width);
-    if probe.animated || !is_of_shape {
+    let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.height) * 2 + 4 >= u64::from(probe.width);
+    if probe.animated || !has_plausible_size {
         return None;
     }
-    let picture = decode(file, &probe, limits, &mut Scratch::new(0)).ok()?.with_8_bits();
-    let (width, channels) = (picture.info.width as usize, picture.channels());
+    let decoded = decode(file, &probe, limits, &mut BufferPool::new(0)).ok()?.into_8_bit();
+    let (width, channels) = (decoded.info.width as usize, decoded.channels());
     // Check the width again, because decoding may have rotated the image.
-    if picture.info.width < NARROWEST {
+    if decoded.info.width < MIN_WIDTH {
         return None;
     }
-    let line = width * channels;
-    let rows = (width / 2).min(picture.info.height as usize);
-    let mut found = Grid::new(width, rows);
-    for (y, row) in picture.samples.chunks_exact(line).take(rows).enumerate() {
-        found.add(y, row, channels);
+    let stride = width * channels;
+    let rows = (width / 2).min(decoded.info.height as usize);
+    let mut actual = LumaGrid::new(width, rows);
+    for (y, row) in decoded.samples.chunks_exact(stride).take(rows).enumerate() {
+        actual.add_row(y, row, channels);
     }
-    let drawn = picture.info.width.min(WIDEST_DRAWN);
-    let drawing = Drawing::new(drawn);
-    let mut expected = Grid::new(drawn as usize, drawn as usize / 2);
-    let mut row = vec![0; drawn as usize * 3];
-    for y in 0..drawn / 2 {
-        drawing.row(y, &mut row);
-        expected.add(y as usize, &row, 3);
+    let reference_width = decoded.info.width.min(MAX_REFERENCE_WIDTH);
+    let renderer = BannerRenderer::new(reference_width);
+    let mut expected = LumaGrid::new(reference_width as usize, reference_width as usize / 2);
+    let mut row = vec![0; reference_width as usize * 3];
+    for y in 0..reference_width / 2 {
+        renderer.row(y, &mut row);
+        expected.add_row(y as usize, &row, 3);
     }
-    Some(compare(&found.means(), &expected.means()))
+    Some(compare(&actual.means(), &expected.means()))
 }
 
-fn compare(found: &[f64], expected: &[f64]) -> Likeness {
-    let count = found.len() as f64;
+fn compare(actual: &[f64], expected: &[f64]) -> Similarity {
+    let count = actual.len() as f64;
     let mean = |cells: &[f64]| cells.iter().sum::<f64>() / count;
-    let (mean_found, mean_expected) = (mean(found), mean(expected));
-    let (mut both, mut of_found, mut of_expected, mut apart) = (0.0, 0.0, 0.0, 0.0);
-    for (found, expected) in found.iter().zip(expected) {
-        let (a, b) = (found - mean_found, expected - mean_expected);
-        both += a * b;
-        of_found += a * a;
-        of_expected += b * b;
-        apart += (found - expected).abs();
+    let (actual_mean, expected_mean) = (mean(actual), mean(expected));
+    let (mut covariance, mut actual_variance, mut expected_variance, mut total_difference) = (0.0, 0.0, 0.0, 0.0);
+    for (actual, expected) in actual.iter().zip(expected) {
+        let (a, b) = (actual - actual_mean, expected - expected_mean);
+        covariance += a * b;
+        actual_variance += a * a;
+        expected_variance += b * b;
+        total_difference += (actual - expected).abs();
     }
     // A solid-color image has zero variance, so clamp the divisor.
-    let correlation = both / (of_found * of_expected).sqrt().max(1.0);
-    Likeness { correlation, difference: apart / count }
+    let correlation = covariance / (actual_variance * expected_variance).sqrt().max(1.0);
+    Similarity { correlation, difference: total_difference / count }
 }
 
 /// Per-cell luma sums of an image.
-struct Grid {
+struct LumaGrid {
     width: usize,
     height: usize,
     sums: Vec<u64>,
-    pixels: Vec<u64>,
+    pixel_counts: Vec<u64>,
 }
 
-impl Grid {
-    fn new(width: usize, height: usize) -> Grid {
-        Grid { width, height, sums: vec![0; COLUMNS * ROWS], pixels: vec![0; COLUMNS * ROWS] }
+impl LumaGrid {
+    fn new(width: usize, height: usize) -> LumaGrid {
+        LumaGrid { width, height, sums: vec![0; COLUMNS * ROWS], pixel_counts: vec![0; COLUMNS * ROWS] }
     }
 
-    fn add(&mut self, y: usize, row: &[u8], channels: usize) {
-        let cells = y * ROWS / self.height * COLUMNS;
+    fn add_row(&mut self, y: usize, row: &[u8], channels: usize) {
+        let row_offset = y * ROWS / self.height * COLUMNS;
         for column in 0..COLUMNS {
             let Range { start, end } = column * self.width / COLUMNS..(column + 1) * self.width / COLUMNS;
             let pixels = row[start * channels..end * channels].chunks_exact(channels);
-            self.pixels[cells + column] += (end - start) as u64;
-            self.sums[cells + column] += pixels.map(|pixel| u64::from(brightness(pixel))).sum::<u64>();
+            self.pixel_counts[row_offset + column] += (end - start) as u64;
+            self.sums[row_offset + column] += pixels.map(|pixel| u64::from(luma(pixel))).sum::<u64>();
         }
     }
 
     fn means(&self) -> Vec<f64> {
-        self.sums.iter().zip(&self.pixels).map(|(sum, pixels)| *sum as f64 / (*pixels).max(1) as f64).collect()
+        self.sums.iter().zip(&self.pixel_counts).map(|(sum, count)| *sum as f64 / (*count).max(1) as f64).collect()
     }
 }
 
 /// Returns a pixel's perceptually weighted brightness, from 0 to 255.
-fn brightness(pixel: &[u8]) -> u32 {
+fn luma(pixel: &[u8]) -> u32 {
     match *pixel {
         [red, green, blue, ..] => (77 * u32::from(red) + 150 * u32::from(green) + 29 * u32::from(blue)) / 256,
-        [grey, ..] => u32::from(grey),
+        [gray, ..] => u32::from(gray),
         [] => 0,
     }
 }
@@ -130,71 +130,81 @@ mod tests {
     use image::{DynamicImage, Rgb, RgbImage};
 
     use super::*;
-    use crate::cover::draw::GROUND;
+    use crate::cover::draw::BACKGROUND;
 
     /// Builds a mock sealed image: the banner above an equal number of data rows.
-    fn sealed(width: u32) -> DynamicImage {
-        let drawing = Drawing::new(width);
+    fn sealed_image(width: u32) -> DynamicImage {
+        let renderer = BannerRenderer::new(width);
         let mut samples = vec![0; (width * width * 3) as usize];
         for (y, row) in samples.chunks_exact_mut(width as usize * 3).enumerate() {
             match u32::try_from(y).unwrap() {
-                y if y < width / 2 => drawing.row(y, row),
+                y if y < width / 2 => renderer.row(y, row),
                 y => row.iter_mut().zip(0u32..).for_each(|(sample, x)| *sample = 0x20 | (x * x + y * 7) as u8 & 15),
             }
         }
         RgbImage::from_raw(width, width, samples).unwrap().into()
     }
 
-    fn jpeg(picture: &DynamicImage, quality: u8) -> Likeness {
+    fn similarity_as_jpeg(candidate: &DynamicImage, quality: u8) -> Similarity {
         let mut file = Vec::new();
-        picture.to_rgb8().write_with_encoder(JpegEncoder::new_with_quality(&mut file, quality)).unwrap();
-        likeness(&file, &Limits::default()).unwrap()
+        candidate.to_rgb8().write_with_encoder(JpegEncoder::new_with_quality(&mut file, quality)).unwrap();
+        measure_similarity(&file, &Limits::default()).unwrap()
     }
 
     #[test]
-    fn the_threshold_separates_poor_copies_from_similar_pictures() {
-        let mut poorest = 1f64;
+    fn threshold_separates_degraded_copies_from_lookalikes() {
+        let mut worst_match = 1f64;
         for width in [512, 720, 1440] {
             // Upscaling behaves the same at every width, so skip the slow large cases.
             for quarters in [1, 2, 3, 4, 6, 8].into_iter().filter(|quarters| width * quarters / 4 <= 1080) {
                 let side = width * quarters / 4;
-                let copy = jpeg(&sealed(width).resize_exact(side, side, FilterType::Nearest), 30);
-                println!("{width} x {quarters}/4: {copy:?}");
-                poorest = poorest.min(copy.correlation);
-                assert!(copy.difference < MOST_DIFFERENCE / 2.0, "{copy:?}");
+                let similarity =
+                    similarity_as_jpeg(&sealed_image(width).resize_exact(side, side, FilterType::Nearest), 30);
+                println!("{width} x {quarters}/4: {similarity:?}");
+                worst_match = worst_match.min(similarity.correlation);
+                assert!(similarity.difference < MAX_DIFFERENCE / 2.0, "{similarity:?}");
             }
         }
         let draw = |draw: &dyn Fn(f32, f32) -> [u8; 3]| {
-            jpeg(&RgbImage::from_fn(640, 480, |x, y| Rgb(draw(x as f32 / 320.0, y as f32 / 320.0))).into(), 90)
+            similarity_as_jpeg(
+                &RgbImage::from_fn(640, 480, |x, y| Rgb(draw(x as f32 / 320.0, y as f32 / 320.0))).into(),
+                90,
+            )
         };
-        let inside = |x: f32, y: f32, (left, top): (f32, f32), (right, bottom): (f32, f32)| {
+        let is_inside = |x: f32, y: f32, (left, top): (f32, f32), (right, bottom): (f32, f32)| {
             (left..right).contains(&x) && (top..bottom).contains(&y)
         };
         let (red, white) = ([0xe5, 0x48, 0x4d], [0xf2, 0xf2, 0xf3]);
-        let mut best = 0f64;
-        for (what, likeness) in [
-            ("a red plate", draw(&|x, y| if inside(x, y, (0.82, 0.33), (1.18, 0.58)) { red } else { GROUND })),
-            ("a bar of white", draw(&|x, y| if inside(x, y, (0.3, 0.69), (1.7, 0.84)) { white } else { GROUND })),
-            ("a dim bar", draw(&|x, y| if inside(x, y, (0.3, 0.69), (1.7, 0.84)) { [110; 3] } else { GROUND })),
-            ("nothing", draw(&|_, _| GROUND)),
+        let mut best_mismatch = 0f64;
+        for (name, similarity) in [
+            ("a red plate", draw(&|x, y| if is_inside(x, y, (0.82, 0.33), (1.18, 0.58)) { red } else { BACKGROUND })),
+            (
+                "a bar of white",
+                draw(&|x, y| if is_inside(x, y, (0.3, 0.69), (1.7, 0.84)) { white } else { BACKGROUND }),
+            ),
+            ("a dim bar", draw(&|x, y| if is_inside(x, y, (0.3, 0.69), (1.7, 0.84)) { [110; 3] } else { BACKGROUND })),
+            ("nothing", draw(&|_, _| BACKGROUND)),
         ] {
-            println!("{what}: {likeness:?}");
-            best = best.max(likeness.correlation);
+            println!("{name}: {similarity:?}");
+            best_mismatch = best_mismatch.max(similarity.correlation);
         }
-        println!("the poorest copy has {poorest:.3}, the best likeness {best:.3}");
-        assert!(poorest > LEAST_CORRELATION + 0.05 && best < LEAST_CORRELATION - 0.05, "{poorest} {best}");
+        println!("the poorest copy has {worst_match:.3}, the best likeness {best_mismatch:.3}");
+        assert!(
+            worst_match > MIN_CORRELATION + 0.05 && best_mismatch < MIN_CORRELATION - 0.05,
+            "{worst_match} {best_mismatch}"
+        );
     }
 
     #[test]
-    fn small_pictures_wide_pictures_and_other_files_show_no_banner() {
+    fn tiny_wide_and_non_image_files_do_not_match() {
         let limits = Limits::default();
-        let tiny = sealed(512).resize_exact(64, 64, FilterType::Triangle);
-        let wide = RgbImage::from_pixel(900, 100, Rgb(GROUND)).into();
-        for picture in [tiny, wide] {
+        let tiny = sealed_image(512).resize_exact(64, 64, FilterType::Triangle);
+        let wide = RgbImage::from_pixel(900, 100, Rgb(BACKGROUND)).into();
+        for candidate in [tiny, wide] {
             let mut file = Vec::new();
-            picture.to_rgb8().write_with_encoder(JpegEncoder::new_with_quality(&mut file, 90)).unwrap();
-            assert!(likeness(&file, &limits).is_none());
+            candidate.to_rgb8().write_with_encoder(JpegEncoder::new_with_quality(&mut file, 90)).unwrap();
+            assert!(measure_similarity(&file, &limits).is_none());
         }
-        assert!(!shows_banner(b"text", &limits));
+        assert!(!contains_banner(b"text", &limits));
     }
 }

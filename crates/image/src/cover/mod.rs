@@ -12,25 +12,25 @@ use image::imageops::{FilterType, resize};
 use image::{DynamicImage, ImageBuffer, RgbImage};
 use simd_adler32::Adler32;
 
-use crate::buffer_pool::Scratch;
-use crate::cover::draw::{Drawing, GROUND};
+use crate::buffer_pool::BufferPool;
+use crate::cover::draw::{BACKGROUND, BannerRenderer};
 use crate::decode::decode;
 use crate::error::ImageError;
-use crate::layout::{WIDTHS, locator};
+use crate::layout::{WIDTHS, encode_locator};
 use crate::limits::Limits;
 use crate::lsb::write_nibbles;
-use crate::png::writer::Sink;
+use crate::png::writer::PngWriter;
 use crate::probe::probe;
 
 /// A cover: either the Access Denied banner or a custom image. The compressed banner is cached per size, and clones
 /// share the cache.
 #[derive(Clone, Debug)]
-pub struct Cover(Arc<Source>);
+pub struct Cover(Arc<CoverState>);
 
 #[derive(Debug)]
-struct Source {
+struct CoverState {
     /// The custom image, or `None` for the built-in banner.
-    picture: Option<RgbImage>,
+    custom_image: Option<RgbImage>,
     banners: [OnceLock<Banner>; WIDTHS.len()],
 }
 
@@ -41,17 +41,17 @@ pub(crate) struct Banner {
     /// The banner's `IDAT` chunk, which starts the zlib stream and ends on a byte boundary.
     pub chunk: Vec<u8>,
     /// Adler-32 checksum of the scanlines.
-    pub check_sum: u32,
+    pub checksum: u32,
 }
 
 /// Maximum stored width of a custom image. Wider banners repeat its pixels, which adds almost nothing to the file size.
-const KEPT_WIDTH: u32 = 2048;
+const MAX_COVER_WIDTH: u32 = 2048;
 
 impl Cover {
     /// Returns the built-in cover: a padlock and the words ACCESS DENIED.
     pub fn access_denied() -> Cover {
-        static DRAWN: OnceLock<Cover> = OnceLock::new();
-        DRAWN.get_or_init(|| Cover::of(None)).clone()
+        static DEFAULT_COVER: OnceLock<Cover> = OnceLock::new();
+        DEFAULT_COVER.get_or_init(|| Cover::new(None)).clone()
     }
 
     /// Creates a cover from a custom image, scaled to fit a 2:1 area and composited over the background color.
@@ -60,48 +60,48 @@ impl Cover {
     /// Same as [`probe`]. Also fails if the decoder detects corruption.
     pub fn from_file(file: &[u8], limits: &Limits) -> Result<Cover, ImageError> {
         limits.check_original(file.len())?;
-        let probed = probe(file, limits)?;
-        let decoded = decode(file, &probed, limits, &mut Scratch::new(0))?.with_8_bits();
+        let header_info = probe(file, limits)?;
+        let decoded = decode(file, &header_info, limits, &mut BufferPool::new(0))?.into_8_bit();
         let channels = decoded.channels();
         let rgb = decoded.samples.chunks_exact(channels).flat_map(|pixel| {
             let alpha = if channels.is_multiple_of(2) { u32::from(pixel[channels - 1]) } else { 255 };
-            let colour = if channels < 3 { [pixel[0]; 3] } else { [pixel[0], pixel[1], pixel[2]] };
-            let over =
-                |index: usize| (u32::from(colour[index]) * alpha + u32::from(GROUND[index]) * (255 - alpha)) / 255;
-            [over(0) as u8, over(1) as u8, over(2) as u8]
+            let color = if channels < 3 { [pixel[0]; 3] } else { [pixel[0], pixel[1], pixel[2]] };
+            let blend =
+                |index: usize| (u32::from(color[index]) * alpha + u32::from(BACKGROUND[index]) * (255 - alpha)) / 255;
+            [blend(0) as u8, blend(1) as u8, blend(2) as u8]
         });
-        let picture: RgbImage = ImageBuffer::from_raw(decoded.info.width, decoded.info.height, rgb.collect())
+        let custom_image: RgbImage = ImageBuffer::from_raw(decoded.info.width, decoded.info.height, rgb.collect())
             .expect("three samples were made of each pixel");
-        let longest = picture.width().max(picture.height());
-        if longest <= KEPT_WIDTH {
-            return Ok(Cover::of(Some(picture)));
+        let longest_side = custom_image.width().max(custom_image.height());
+        if longest_side <= MAX_COVER_WIDTH {
+            return Ok(Cover::new(Some(custom_image)));
         }
-        let smaller = DynamicImage::from(picture).resize(KEPT_WIDTH, KEPT_WIDTH, FilterType::Triangle);
-        Ok(Cover::of(Some(smaller.into_rgb8())))
+        let resized = DynamicImage::from(custom_image).resize(MAX_COVER_WIDTH, MAX_COVER_WIDTH, FilterType::Triangle);
+        Ok(Cover::new(Some(resized.into_rgb8())))
     }
 
-    fn of(picture: Option<RgbImage>) -> Cover {
-        Cover(Arc::new(Source { picture, banners: std::array::from_fn(|_| OnceLock::new()) }))
+    fn new(custom_image: Option<RgbImage>) -> Cover {
+        Cover(Arc::new(CoverState { custom_image, banners: std::array::from_fn(|_| OnceLock::new()) }))
     }
 
     /// Returns the banner for the width at this index in [`WIDTHS`].
-    pub(crate) fn banner(&self, number: usize) -> &Banner {
-        self.0.banners[number].get_or_init(|| match &self.0.picture {
+    pub(crate) fn banner(&self, width_index: usize) -> &Banner {
+        self.0.banners[width_index].get_or_init(|| match &self.0.custom_image {
             None => {
-                let drawing = Drawing::new(WIDTHS[number]);
-                compress(WIDTHS[number], WIDTHS[number] / 2, |y, row| drawing.row(y, row))
+                let renderer = BannerRenderer::new(WIDTHS[width_index]);
+                compress_banner(WIDTHS[width_index], WIDTHS[width_index] / 2, |y, row| renderer.row(y, row))
             }
-            Some(picture) => {
-                let mut repeats = 1;
-                while WIDTHS[number] / repeats > KEPT_WIDTH {
-                    repeats *= 2;
+            Some(custom_image) => {
+                let mut scale = 1;
+                while WIDTHS[width_index] / scale > MAX_COVER_WIDTH {
+                    scale *= 2;
                 }
-                let fitted = fit(picture, WIDTHS[number] / repeats);
-                compress(WIDTHS[number], fitted.height() * repeats, |y, row| {
-                    let line = fitted.width() as usize * 3;
-                    let from = &fitted.as_raw()[(y / repeats) as usize * line..][..line];
-                    let blocks = row.chunks_exact_mut(3 * repeats as usize);
-                    for (block, pixel) in blocks.zip(from.as_chunks::<3>().0) {
+                let fitted = fit_to_banner(custom_image, WIDTHS[width_index] / scale);
+                compress_banner(WIDTHS[width_index], fitted.height() * scale, |y, row| {
+                    let stride = fitted.width() as usize * 3;
+                    let source_row = &fitted.as_raw()[(y / scale) as usize * stride..][..stride];
+                    let blocks = row.chunks_exact_mut(3 * scale as usize);
+                    for (block, pixel) in blocks.zip(source_row.as_chunks::<3>().0) {
                         block.as_chunks_mut::<3>().0.fill(*pixel);
                     }
                 })
@@ -112,42 +112,42 @@ impl Cover {
 
 /// Scales an image to fit `width` columns and at most half as many rows. A narrower image is centered on the
 /// background.
-fn fit(picture: &RgbImage, width: u32) -> RgbImage {
-    let (from_width, from_height) = (u64::from(picture.width()), u64::from(picture.height()));
-    let height = (from_height * u64::from(width) / from_width).clamp(8, u64::from(width) / 2);
-    let narrow = (from_width * height / from_height).clamp(1, u64::from(width));
-    let scaled = resize(picture, narrow as u32, height as u32, FilterType::Triangle);
-    let mut fitted = RgbImage::from_pixel(width, height as u32, image::Rgb(GROUND));
-    image::imageops::replace(&mut fitted, &scaled, (i64::from(width) - narrow as i64) / 2, 0);
+fn fit_to_banner(source: &RgbImage, width: u32) -> RgbImage {
+    let (source_width, source_height) = (u64::from(source.width()), u64::from(source.height()));
+    let height = (source_height * u64::from(width) / source_width).clamp(8, u64::from(width) / 2);
+    let scaled_width = (source_width * height / source_height).clamp(1, u64::from(width));
+    let scaled = resize(source, scaled_width as u32, height as u32, FilterType::Triangle);
+    let mut fitted = RgbImage::from_pixel(width, height as u32, image::Rgb(BACKGROUND));
+    image::imageops::replace(&mut fitted, &scaled, (i64::from(width) - scaled_width as i64) / 2, 0);
     fitted
 }
 
 /// Compresses a banner whose rows are produced by `draw`. The first 16 samples embed the locator of the data area.
-fn compress(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Banner {
-    const UP: u8 = 2;
-    let line = width as usize * 3;
-    let mut check_sum = Adler32::new();
-    let mut stream = ZlibEncoder::new(Vec::new(), Compression::fast());
-    let (mut above, mut row, mut filtered) = (vec![0; line], vec![0; line], vec![UP; line + 1]);
+fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Banner {
+    const FILTER_UP: u8 = 2;
+    let stride = width as usize * 3;
+    let mut checksum = Adler32::new();
+    let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
+    let (mut previous_row, mut row, mut filtered) = (vec![0; stride], vec![0; stride], vec![FILTER_UP; stride + 1]);
     for y in 0..rows {
         draw(y, &mut row);
         if y == 0 {
-            let mut hidden = [0; 16];
-            write_nibbles(&mut hidden, &locator(rows));
-            row.iter_mut().zip(hidden).for_each(|(sample, hidden)| *sample = *sample & 0xf0 | hidden & 0x0f);
+            let mut locator_samples = [0; 16];
+            write_nibbles(&mut locator_samples, &encode_locator(rows));
+            row.iter_mut().zip(locator_samples).for_each(|(sample, nibble)| *sample = *sample & 0xf0 | nibble & 0x0f);
         }
-        let changes = row.iter().zip(&above).map(|(now, above)| now.wrapping_sub(*above));
-        filtered[1..].iter_mut().zip(changes).for_each(|(filtered, change)| *filtered = change);
-        check_sum.write(&filtered);
-        stream.write_all(&filtered).expect(IN_MEMORY);
-        std::mem::swap(&mut above, &mut row);
+        let deltas = row.iter().zip(&previous_row).map(|(current, previous)| current.wrapping_sub(*previous));
+        filtered[1..].iter_mut().zip(deltas).for_each(|(filtered, delta)| *filtered = delta);
+        checksum.write(&filtered);
+        encoder.write_all(&filtered).expect(INFALLIBLE_WRITE);
+        std::mem::swap(&mut previous_row, &mut row);
     }
     // Flushing aligns the stream to a byte boundary, so that data segments can follow.
-    stream.flush().expect(IN_MEMORY);
-    let data = stream.get_ref();
-    let mut sink = Sink::new(vec![0; data.len() + 12]);
-    sink.chunk(b"IDAT", data);
-    Banner { rows, chunk: sink.finish(), check_sum: check_sum.finish() }
+    encoder.flush().expect(INFALLIBLE_WRITE);
+    let data = encoder.get_ref();
+    let mut writer = PngWriter::new(vec![0; data.len() + 12]);
+    writer.write_chunk(b"IDAT", data);
+    Banner { rows, chunk: writer.finish(), checksum: checksum.finish() }
 }
 
-const IN_MEMORY: &str = "writing into memory does not fail";
+const INFALLIBLE_WRITE: &str = "writing into memory does not fail";

@@ -18,8 +18,8 @@ pub(crate) struct Chunk<'a> {
 
 impl Chunk<'_> {
     /// Returns whether the stored CRC matches the chunk.
-    pub fn is_intact(&self) -> bool {
-        crc(&self.kind, self.data) == self.crc
+    pub fn has_valid_crc(&self) -> bool {
+        compute_crc(&self.kind, self.data) == self.crc
     }
 }
 
@@ -28,12 +28,12 @@ impl Chunk<'_> {
 #[derive(Clone, Debug)]
 pub(crate) struct Chunks<'a> {
     file: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Chunks<'a> {
     pub fn new(file: &'a [u8]) -> Self {
-        Chunks { file, at: SIGNATURE.len() }
+        Chunks { file, offset: SIGNATURE.len() }
     }
 }
 
@@ -41,17 +41,17 @@ impl<'a> Iterator for Chunks<'a> {
     type Item = Chunk<'a>;
 
     fn next(&mut self) -> Option<Chunk<'a>> {
-        let (head, rest) = self.file.get(self.at..)?.split_first_chunk::<8>()?;
-        let length = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
+        let (header, rest) = self.file.get(self.offset..)?.split_first_chunk::<8>()?;
+        let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
         let (data, rest) = rest.split_at_checked(length)?;
         let crc = *rest.first_chunk::<4>()?;
-        let start = self.at + 8;
-        self.at = start + length + 4;
-        Some(Chunk { kind: [head[4], head[5], head[6], head[7]], data, start, crc })
+        let start = self.offset + 8;
+        self.offset = start + length + 4;
+        Some(Chunk { kind: [header[4], header[5], header[6], header[7]], data, start, crc })
     }
 }
 
-fn crc(kind: &[u8; 4], data: &[u8]) -> [u8; 4] {
+fn compute_crc(kind: &[u8; 4], data: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(kind);
     hasher.update(data);

@@ -1,11 +1,11 @@
 //! Integration tests for the public API of the image crate.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, helpers included")]
+#![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 use std::io::{Cursor, Write};
 
 use image::{DynamicImage, ExtendedColorType, ImageEncoder, ImageFormat};
-use image_cloud_base::protocol::job::{Label, SealForm};
+use image_cloud_base::protocol::job::{Label, SealFormat};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_image::*;
 use proptest::prelude::*;
@@ -14,7 +14,7 @@ mod bad_input;
 mod labels;
 mod seals;
 
-const FORMS: [SealForm; 2] = [SealForm::Compact, SealForm::Stored];
+const FORMS: [SealFormat; 2] = [SealFormat::Compact, SealFormat::Stored];
 
 /// Returns deterministic pseudorandom bytes.
 fn noise(length: usize, seed: u64) -> Vec<u8> {
@@ -31,71 +31,71 @@ fn noise(length: usize, seed: u64) -> Vec<u8> {
 }
 
 /// Builds a PNG of the given color type and bit depth with random samples.
-fn png_of(width: u32, height: u32, colour: png::ColorType, depth: png::BitDepth, seed: u64) -> Vec<u8> {
+fn random_png(width: u32, height: u32, color: png::ColorType, depth: png::BitDepth, seed: u64) -> Vec<u8> {
     let mut file = Vec::new();
     let mut encoder = png::Encoder::new(&mut file, width, height);
-    encoder.set_color(colour);
+    encoder.set_color(color);
     encoder.set_depth(depth);
-    if colour == png::ColorType::Indexed {
+    if color == png::ColorType::Indexed {
         encoder.set_palette(noise(3 << depth as u8, 3));
     }
-    let line = (width as usize * colour.samples() * depth as usize).div_ceil(8);
+    let stride = (width as usize * color.samples() * depth as usize).div_ceil(8);
     let mut writer = encoder.write_header().unwrap();
-    writer.write_image_data(&noise(line * height as usize, seed)).unwrap();
+    writer.write_image_data(&noise(stride * height as usize, seed)).unwrap();
     drop(writer);
     file
 }
 
 fn rgb_png(width: u32, height: u32, seed: u64) -> Vec<u8> {
-    png_of(width, height, png::ColorType::Rgb, png::BitDepth::Eight, seed)
+    random_png(width, height, png::ColorType::Rgb, png::BitDepth::Eight, seed)
 }
 
-fn encoded(picture: &DynamicImage, format: ImageFormat) -> Vec<u8> {
+fn encode(image: &DynamicImage, format: ImageFormat) -> Vec<u8> {
     let mut file = Cursor::new(Vec::new());
-    picture.write_to(&mut file, format).unwrap();
+    image.write_to(&mut file, format).unwrap();
     file.into_inner()
 }
 
-fn decoded(file: &[u8]) -> DynamicImage {
+fn decode(file: &[u8]) -> DynamicImage {
     image::load_from_memory(file).unwrap()
 }
 
 /// Inserts a chunk after `IHDR`.
-fn with_chunk(png: &[u8], kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
+fn insert_chunk(png: &[u8], kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
     let mut chunk = (data.len() as u32).to_be_bytes().to_vec();
     chunk.extend_from_slice(kind);
     chunk.extend_from_slice(data);
-    let sum = crc32fast::hash(&chunk[4..]);
-    chunk.extend_from_slice(&sum.to_be_bytes());
+    let crc = crc32fast::hash(&chunk[4..]);
+    chunk.extend_from_slice(&crc.to_be_bytes());
     [&png[..33], &chunk, &png[33..]].concat()
 }
 
-fn bob(quota: u64) -> Label {
+fn sample_label(quota: u64) -> Label {
     Label { usernames: vec!["alice".into(), "bob".into()], quota }
 }
 
-fn labelled(file: &[u8]) -> Result<Vec<u8>, ImageError> {
-    label(file, &bob(5), &Limits::default(), SealForm::Compact, &mut Scratch::default())
+fn add_label(file: &[u8]) -> Result<Vec<u8>, ImageError> {
+    label(file, &sample_label(5), &Limits::default(), SealFormat::Compact, &mut BufferPool::default())
 }
 
-fn key() -> ClusterKey {
+fn test_key() -> ClusterKey {
     ClusterKey::new([7; 32])
 }
 
-fn keys(seed: u8) -> SealKeys {
+fn seal_keys(seed: u8) -> SealKeys {
     SealKeys {
-        cluster_key: key(),
+        cluster_key: test_key(),
         cluster_id: ClusterId([9; 32]),
         image_nonce: ImageNonce([seed; 32]),
         data_key: DataKey([seed ^ 0x55; 32]),
     }
 }
 
-fn sealed(original: &[u8], form: SealForm) -> Vec<u8> {
+fn seal_image(original: &[u8], form: SealFormat) -> Vec<u8> {
     let options = SealOptions { form, ..SealOptions::default() };
-    seal(original, "cat.png", &keys(1), &options, &Limits::default(), &mut Scratch::default()).unwrap()
+    seal(original, "cat.png", &seal_keys(1), &options, &Limits::default(), &mut BufferPool::default()).unwrap()
 }
 
-fn unsealed(file: &[u8]) -> Result<Unsealed, ImageError> {
-    unseal(file, &key(), &Limits::default())
+fn unseal_image(file: &[u8]) -> Result<UnsealedImage, ImageError> {
+    unseal(file, &test_key(), &Limits::default())
 }

@@ -5,97 +5,101 @@ use std::io::Write;
 
 use actix::{AsyncContext, Context};
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::election::Campaign;
+use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::state_sync::StateSync;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 use image_cloud_core::{election, failure_detector, failure_injection, recovery};
 use log::Level;
 
 use super::NodeActor;
-use crate::actor::node_core::{CoreInput, Effect};
+use crate::actor::node_core::{CoreEffect, CoreInput};
 use crate::raft::Command;
 
 impl NodeActor {
     /// Publishes the current view, then executes the effects in order.
-    pub(super) fn perform(&mut self, effects: Vec<Effect>, context: &mut Context<Self>) {
+    pub(super) fn perform(&mut self, effects: Vec<CoreEffect>, context: &mut Context<Self>) {
         // A suspicion may have cleared the coordinator, but its event must name the previous one.
-        let before = self.parts.shared.view().coordinator;
-        self.publish();
+        let previous_coordinator = self.components.shared.view().coordinator;
+        self.publish_view();
         for effect in effects {
             match effect {
-                Effect::Election(effect) => self.perform_election(effect, context),
-                Effect::Liveness(effect) => self.perform_liveness(effect, before, context),
-                Effect::Recovery(effect) => self.perform_recovery(effect, context),
-                Effect::Failure(failure_injection::Effect::Recover) => self.parts.gate.open(),
-                Effect::Failure(failure_injection::Effect::Fail { .. }) => {}
+                CoreEffect::Election(effect) => self.perform_election(effect, context),
+                CoreEffect::Liveness(effect) => self.perform_liveness(effect, previous_coordinator, context),
+                CoreEffect::Recovery(effect) => self.perform_recovery(effect, context),
+                CoreEffect::Failure(failure_injection::Effect::Recover) => self.components.gate.open(),
+                CoreEffect::Failure(failure_injection::Effect::Fail { .. }) => {}
             }
         }
     }
 
     fn perform_election(&mut self, effect: election::Effect, context: &mut Context<Self>) {
         use election::Effect;
-        let shared = self.parts.shared.clone();
+        let shared = self.components.shared.clone();
         match effect {
             Effect::Send { to, message } => {
-                verbose!("node {}: to node {to}: {message:?}", self.me());
-                if let Err(error) = self.parts.links.election(to, message) {
-                    verbose!("node {}: a message to node {to} is dropped: {error}", self.me());
+                verbose!("node {}: to node {to}: {message:?}", self.node_id());
+                if let Err(error) = self.components.links.election(to, message) {
+                    verbose!("node {}: a message to node {to} is dropped: {error}", self.node_id());
                 }
             }
             Effect::Campaign { campaign, term, vacancy, members } => {
-                let (raft, node) = (self.parts.raft.clone(), context.address());
-                log::info!("node {}: campaigns ({campaign}) from term {term}", self.me());
-                let places = self.places_of(members);
+                let (raft, actor) = (self.components.raft.clone(), context.address());
+                log::info!("node {}: campaigns ({campaign}) from term {term}", self.node_id());
+                let addresses = self.member_addresses(members);
                 tokio::spawn(async move {
-                    let asked = match (campaign, places) {
-                        (Campaign::Initialise, Ok(places)) => {
-                            raft.group().initialise(places).await.map_err(|error| error.to_string())
+                    let result = match (campaign, addresses) {
+                        (CampaignKind::Initialise, Ok(addresses)) => {
+                            raft.group().initialize(addresses).await.map_err(|error| error.to_string())
                         }
-                        (Campaign::Initialise, Err(why)) => Err(why),
+                        (CampaignKind::Initialise, Err(reason)) => Err(reason),
                         _ => raft.group().campaign(campaign, vacancy).await.map_err(|error| error.to_string()),
                     };
-                    if let Err(why) = asked {
-                        let refused = election::Input::CampaignRefused { term, why };
-                        let _ = node.send(CoreInput::Election(refused)).await;
+                    if let Err(reason) = result {
+                        let input = election::Input::CampaignRefused { term, why: reason };
+                        let _ = actor.send(CoreInput::Election(input)).await;
                     }
                 });
             }
             Effect::HandOver { to, term, cause, with_entries } => {
-                log::info!("node {}: hands over to node {}: {cause}", self.me(), to.node);
-                let (raft, node) = (self.parts.raft.clone(), context.address());
+                log::info!("node {}: hands over to node {}: {cause}", self.node_id(), to.node);
+                let (raft, actor) = (self.components.raft.clone(), context.address());
                 tokio::spawn(async move {
-                    let handed_over = match with_entries {
-                        true => raft.group().hand_over(to).await,
-                        false => raft.group().hand_over_without_entries(to).await,
+                    let result = match with_entries {
+                        true => raft.group().transfer_leadership(to).await,
+                        false => raft.group().force_transfer_leadership(to).await,
                     };
-                    if let Err(error) = handed_over {
-                        let refused = election::Input::HandOverRefused { term, why: error.to_string() };
-                        let _ = node.send(CoreInput::Election(refused)).await;
+                    if let Err(error) = result {
+                        let input = election::Input::HandOverRefused { term, why: error.to_string() };
+                        let _ = actor.send(CoreInput::Election(input)).await;
                     }
                 });
             }
             Effect::HandedOver { from, to, cause, took } => {
                 let took_micros = took.as_micros() as u64;
-                let what = EventKind::HandedOver { coordinator: from, to, cause, took_micros };
-                shared.record(Level::Info, what);
+                let event = EventKind::HandedOver { coordinator: from, to, cause, took_micros };
+                shared.record(Level::Info, event);
             }
             Effect::FallSilent | Effect::SpeakAgain => {
                 let is_silent = effect == Effect::FallSilent;
-                let what = if is_silent {
+                let message = if is_silent {
                     "hears no majority: it commits nothing, and falls silent so that the others can elect"
                 } else {
                     "speaks again"
                 };
-                log::warn!("node {}: {what}", self.me());
-                self.parts.raft.group().set_silent(is_silent);
-                self.parts.links.set_silent(is_silent);
+                log::warn!("node {}: {message}", self.node_id());
+                self.components.raft.group().set_silent(is_silent);
+                self.components.links.set_muted(is_silent);
             }
             Effect::NativeElections(native) => {
-                let on = native == election::NativeElections::On;
-                log::info!("node {}: Raft's native elections are {}", self.me(), if on { "on" } else { "off" });
-                self.parts.raft.group().set_native_elections(on);
+                let enabled = native == election::NativeElections::On;
+                log::info!(
+                    "node {}: Raft's native elections are {}",
+                    self.node_id(),
+                    if enabled { "on" } else { "off" }
+                );
+                self.components.raft.group().set_native_elections(enabled);
             }
             Effect::CoordinatorConfirmed(coordinator) => {
                 shared.record(Level::Info, EventKind::CoordinatorKnown { coordinator });
@@ -106,23 +110,23 @@ impl NodeActor {
                 // `println!` panics on a closed pipe, which must not take down the coordinator.
                 let _ = writeln!(std::io::stdout(), "{result}");
                 shared.record(Level::Info, EventKind::Elected(result.clone()));
-                self.unrecorded = Some(result);
+                self.pending_election = Some(result);
             }
-            Effect::CampaignRefused { term, why } => {
-                let what = EventKind::CampaignRefused { campaign_term: term, why };
-                shared.record(Level::Warn, what);
+            Effect::CampaignRefused { term, why: reason } => {
+                let event = EventKind::CampaignRefused { campaign_term: term, why: reason };
+                shared.record(Level::Warn, event);
             }
-            Effect::HandOverRefused { to, term, why } => {
-                let coordinator = Leadership { term, node: self.me() };
-                let what = EventKind::HandOverRefused { coordinator, to, why };
-                shared.record(Level::Warn, what);
+            Effect::HandOverRefused { to, term, why: reason } => {
+                let coordinator = Leadership { term, node: self.node_id() };
+                let event = EventKind::HandOverRefused { coordinator, to, why: reason };
+                shared.record(Level::Warn, event);
             }
             Effect::Alarm(text) => shared.record(Level::Error, EventKind::Alarm { text }),
             Effect::Waiting { missing } => {
                 let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
                 log::info!(
                     "node {}: waits for {} before the cluster can begin: start each like this one",
-                    self.me(),
+                    self.node_id(),
                     names.join(" and ")
                 );
             }
@@ -131,62 +135,68 @@ impl NodeActor {
 
     /// Returns the addresses of the initial members. Each member advertises its own, so all nodes bootstrap with
     /// identical addresses.
-    fn places_of(&self, members: Vec<MemberId>) -> Result<BTreeMap<MemberId, Place>, String> {
-        let shared = &self.parts.shared;
-        let place = |member: MemberId| {
-            let met = self.parts.links.met(member.node).filter(|(met, _)| *met == member);
-            let place = if member == shared.member { Some(shared.place.clone()) } else { met.map(|(_, place)| place) };
-            place.map(|place| (member, place)).ok_or_else(|| format!("node {member} has not said where it is found"))
+    fn member_addresses(&self, members: Vec<MemberId>) -> Result<BTreeMap<MemberId, MemberAddresses>, String> {
+        let shared = &self.components.shared;
+        let lookup = |member: MemberId| {
+            let known = self.components.links.peer_identity(member.node).filter(|(known, _)| *known == member);
+            let addresses = if member == shared.member {
+                Some(shared.place.clone())
+            } else {
+                known.map(|(_, addresses)| addresses)
+            };
+            addresses
+                .map(|addresses| (member, addresses))
+                .ok_or_else(|| format!("node {member} has not said where it is found"))
         };
-        members.into_iter().map(place).collect()
+        members.into_iter().map(lookup).collect()
     }
 
     fn perform_liveness(
         &self,
         effect: failure_detector::Effect,
-        before: Option<Leadership>,
+        previous_coordinator: Option<Leadership>,
         context: &mut Context<Self>,
     ) {
         use failure_detector::Effect;
         match effect {
             Effect::Probe { node, after, limit } => {
-                let (links, actor) = (self.parts.links.clone(), context.address());
+                let (peers, actor) = (self.components.links.clone(), context.address());
                 tokio::spawn(async move {
                     tokio::time::sleep(after).await;
-                    let outcome = links.probe(node, limit).await;
-                    let probed = failure_detector::Input::Probed { node, outcome };
-                    let _ = actor.send(CoreInput::Liveness(probed)).await;
+                    let outcome = peers.probe(node, limit).await;
+                    let input = failure_detector::Input::Probed { node, outcome };
+                    let _ = actor.send(CoreInput::Liveness(input)).await;
                 });
             }
             Effect::Found { .. } => {}
-            Effect::Suspected { node, cause } => match before {
+            Effect::Suspected { node, cause } => match previous_coordinator {
                 Some(coordinator) if coordinator.node == node => {
-                    let what = EventKind::Suspected { coordinator, why: cause.to_string() };
-                    self.parts.shared.record(Level::Warn, what);
+                    let event = EventKind::Suspected { coordinator, why: cause.to_string() };
+                    self.components.shared.record(Level::Warn, event);
                 }
-                _ => log::warn!("node {}: suspects node {node}: {cause}", self.me()),
+                _ => log::warn!("node {}: suspects node {node}: {cause}", self.node_id()),
             },
-            Effect::Trusted { node } => log::info!("node {}: hears node {node}", self.me()),
+            Effect::Trusted { node } => log::info!("node {}: hears node {node}", self.node_id()),
         }
     }
 
     fn perform_recovery(&self, effect: recovery::Effect, context: &mut Context<Self>) {
         use recovery::Effect;
-        let shared = self.parts.shared.clone();
+        let shared = self.components.shared.clone();
         match effect {
             Effect::StateChanged { from, to, why } => {
                 if to == NodeState::Failed {
-                    self.parts.gate.shut();
+                    self.components.gate.close();
                 }
                 shared.record(Level::Info, EventKind::StateChanged { from, to, why });
             }
             Effect::AskStateSync { peer, applied, limit } => {
-                let (links, actor) = (self.parts.links.clone(), context.address());
-                let request = StateSync { node: self.me(), applied };
+                let (peers, actor) = (self.components.links.clone(), context.address());
+                let request = StateSync { node: self.node_id(), applied };
                 tokio::spawn(async move {
-                    match links.state_sync(peer, request, limit).await {
-                        Ok(answer) => {
-                            let _ = actor.send(CoreInput::Recovery(recovery::Input::Synced(answer))).await;
+                    match peers.state_sync(peer, request, limit).await {
+                        Ok(response) => {
+                            let _ = actor.send(CoreInput::Recovery(recovery::Input::Synced(response))).await;
                         }
                         Err(error) => verbose!("no StateSync from node {peer}: {error}"),
                     }

@@ -8,139 +8,139 @@ use actix::{Actor, AsyncContext, Context, Handler, Message};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::membership::warning_of_size;
-use image_cloud_base::protocol::status::{RaftRole, WrongClock};
-use image_cloud_base::protocol::user::Date;
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::protocol::membership::cluster_size_warning;
+use image_cloud_base::protocol::status::{ClockSkew, RaftRole};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::election::{self, RaftView};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::recovery;
 use tokio::sync::watch;
 
-use crate::actor::node_core::{CoreInput, Cores, Measured};
-use crate::jobs::{Desk, Tools};
+use crate::actor::node_core::{CoreInput, NodeCore, TickSample};
+use crate::jobs::{JobQueue, WorkerContext};
 use crate::raft::{Command, RaftNode};
-use crate::state::{Shared, View};
-use crate::transport::{Gate, Links, OwnStatus};
-use crate::upgrade::begin_with_newest_level;
+use crate::state::{NodeView, SharedState};
+use crate::transport::{MembershipStatus, NetworkGate, PeerPool};
+use crate::upgrade::initialize_cluster_version;
 
 mod effects;
 pub mod node_core;
 pub mod process_stats;
 mod queries;
 
-pub use queries::{Announced, HeardAsked, StatusAsked, SyncAsked};
+pub use queries::{GetLastContact, GetStatus, GetSyncState, PlaceJobs};
 
 /// Peer messages are sent with `try_send` and dropped if the mailbox is full, which is equivalent to packet loss.
-const MAILBOX: usize = 1024;
+const MAILBOX_CAPACITY: usize = 1024;
 
 /// The components and settings of a [`NodeActor`].
-pub struct Parts {
+pub struct NodeComponents {
     /// State shared with other threads.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     /// Keys and limits for the image workers.
-    pub tools: Arc<Tools>,
+    pub tools: Arc<WorkerContext>,
     /// The queue of image jobs.
-    pub desk: Desk,
+    pub desk: JobQueue,
     /// Connections to peers.
-    pub links: Links,
+    pub links: PeerPool,
     /// Blocks peer traffic while the node is Failed.
-    pub gate: Gate,
+    pub gate: NetworkGate,
     pub raft: RaftNode,
     /// Number of image workers.
     pub workers: u32,
     /// Tick interval.
     pub tick: Duration,
-    pub cores: Cores,
+    pub cores: NodeCore,
 }
 
 /// The actor that drives one cluster node.
 pub struct NodeActor {
-    parts: Parts,
+    components: NodeComponents,
     memberships: watch::Receiver<Membership>,
     /// Number of jobs that this node has assigned as coordinator.
     placements: u64,
     /// An election that this node won but has not yet recorded. It is proposed once the node has applied an entry from
     /// its own term.
-    unrecorded: Option<ElectionResult>,
+    pending_election: Option<ElectionResult>,
     /// Members whose clock skew has already been reported. Empty unless this node is the leader.
-    wrong_clocks: Vec<WrongClock>,
-    started: Moment,
+    skewed_clocks: Vec<ClockSkew>,
+    started_at: MonotonicTime,
 }
 
 impl NodeActor {
     /// Creates the actor without starting it.
-    pub fn new(parts: Parts) -> Self {
-        let mut memberships = parts.raft.memberships();
+    pub fn new(components: NodeComponents) -> Self {
+        let mut memberships = components.raft.memberships();
         memberships.mark_changed();
         NodeActor {
-            parts,
+            components,
             memberships,
             placements: 0,
-            unrecorded: None,
-            wrong_clocks: Vec::new(),
-            started: time::now(),
+            pending_election: None,
+            skewed_clocks: Vec::new(),
+            started_at: time::now(),
         }
     }
 
-    fn me(&self) -> NodeId {
-        self.parts.shared.node()
+    fn node_id(&self) -> NodeId {
+        self.components.shared.node()
     }
 
     fn tick(&mut self, context: &mut Context<Self>) {
         let now = time::now();
-        let (load, pressure, counters) = self.parts.desk.load();
-        let raft = &self.parts.raft;
-        let measured = Measured {
+        let (load, pressure, counters) = self.components.desk.load();
+        let raft = &self.components.raft;
+        let sample = TickSample {
             load,
             pressure,
-            workers: self.parts.workers,
+            workers: self.components.workers,
             jobs_accepted: counters.accepted,
             last_append: raft.group().last_append(),
-            disk_waits: raft.disk_waits(),
-            unconfirmed: raft.unconfirmed(),
+            disk_waits: raft.disk_wait_time(),
+            unconfirmed: raft.quorum_wait_time(),
             round_trip: raft.group().round_trip(),
         };
-        let effects = self.parts.cores.tick(now, measured);
+        let effects = self.components.cores.tick(now, sample);
         self.perform(effects, context);
-        self.report_wrong_clocks();
+        self.report_clock_skew();
     }
 
     /// On the leader, reports each member whose clock has become skewed. Cluster time tolerates a single bad clock, but
     /// signatures created on that machine are rejected.
-    fn report_wrong_clocks(&mut self) {
-        let leads = self.parts.cores.raft.leader == Some(self.me());
-        let wrong = if leads { self.parts.raft.wrong_clocks() } else { Vec::new() };
-        let reported = std::mem::replace(&mut self.wrong_clocks, wrong);
-        for clock in self.wrong_clocks.iter().filter(|clock| reported.iter().all(|old| old.node != clock.node)) {
+    fn report_clock_skew(&mut self) {
+        let is_leader = self.components.cores.raft.leader == Some(self.node_id());
+        let skewed = if is_leader { self.components.raft.skewed_clocks() } else { Vec::new() };
+        let reported = std::mem::replace(&mut self.skewed_clocks, skewed);
+        for clock in self.skewed_clocks.iter().filter(|clock| reported.iter().all(|old| old.node != clock.node)) {
             let text = clock.to_string();
-            self.parts.shared.record(log::Level::Warn, EventKind::Alarm { text });
+            self.components.shared.record(log::Level::Warn, EventKind::Alarm { text });
         }
     }
 
     fn propose(&self, command: Command) {
-        let (raft, me) = (self.parts.raft.clone(), self.me());
+        let (raft, node_id) = (self.components.raft.clone(), self.node_id());
         tokio::spawn(async move {
-            let what = command.to_string();
+            let description = command.to_string();
             if let Err(error) = raft.group().propose(command).await {
-                log::warn!("node {me}: not committed: {what}: {error}");
+                log::warn!("node {node_id}: not committed: {description}: {error}");
             }
         });
     }
 
-    fn publish(&self) {
-        let Cores { recovery, raft, election, .. } = &self.parts.cores;
-        let view = View { state: recovery.state(), term: raft.term, coordinator: election.coordinator() };
-        self.parts.shared.publish(view);
+    fn publish_view(&self) {
+        let NodeCore { recovery, raft, election, .. } = &self.components.cores;
+        let view = NodeView { state: recovery.state(), term: raft.term, coordinator: election.coordinator() };
+        self.components.shared.publish(view);
     }
 
     fn role(&self) -> RaftRole {
-        let view = &self.parts.cores.raft;
-        let votes = view.voters.contains(&self.parts.shared.member);
+        let view = &self.components.cores.raft;
+        let is_voter = view.voters.contains(&self.components.shared.member);
         match view.leader {
-            Some(leader) if leader == self.me() => RaftRole::Leader,
-            _ if !votes && !view.voters.is_empty() => RaftRole::Learner,
-            _ if self.parts.cores.election.phase() == election::Phase::Campaigning => RaftRole::Candidate,
+            Some(leader) if leader == self.node_id() => RaftRole::Leader,
+            _ if !is_voter && !view.voters.is_empty() => RaftRole::Learner,
+            _ if self.components.cores.election.phase() == election::Phase::Campaigning => RaftRole::Candidate,
             _ => RaftRole::Follower,
         }
     }
@@ -150,29 +150,29 @@ impl Actor for NodeActor {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        context.set_mailbox_capacity(MAILBOX);
+        context.set_mailbox_capacity(MAILBOX_CAPACITY);
         // Tick immediately, so that the local load is known before the first message arrives.
         self.tick(context);
-        context.run_interval(self.parts.tick, Self::tick);
-        let mut views = self.parts.raft.views();
-        let node = context.address();
+        context.run_interval(self.components.tick, Self::tick);
+        let mut views = self.components.raft.views();
+        let actor = context.address();
         tokio::spawn(async move {
             loop {
                 let view = views.borrow_and_update().clone();
-                if node.send(RaftChanged(view)).await.is_err() || views.changed().await.is_err() {
+                if actor.send(RaftChanged(view)).await.is_err() || views.changed().await.is_err() {
                     return;
                 }
             }
         });
-        let mut own_status = self.parts.links.own_status();
-        let node = context.address();
+        let mut local_status = self.components.links.membership_status();
+        let actor = context.address();
         tokio::spawn(async move {
-            if own_status.wait_for(|status| *status == OwnStatus::Unknown).await.is_ok() {
+            if local_status.wait_for(|status| *status == MembershipStatus::Unknown).await.is_ok() {
                 // A closed mailbox means that the node is already stopping.
-                let _ = node.send(CoreInput::Election(election::Input::NotAMember)).await;
+                let _ = actor.send(CoreInput::Election(election::Input::NotAMember)).await;
             }
         });
-        log::info!("node {}: started in state Recovering", self.me());
+        log::info!("node {}: started in state Recovering", self.node_id());
     }
 }
 
@@ -184,10 +184,10 @@ pub struct RaftChanged(pub RaftView);
 /// A heartbeat from a peer.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct HeartbeatArrived {
+pub struct HeartbeatReceived {
     pub heartbeat: Heartbeat,
     /// Arrival time, excluding any wait in the mailbox.
-    pub at: Moment,
+    pub at: MonotonicTime,
 }
 
 /// A peer's heartbeat connection closed.
@@ -198,7 +198,7 @@ pub struct PeerClosed(pub MemberId);
 /// An election message from a peer.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct ElectionArrived {
+pub struct ElectionMessageReceived {
     pub from: MemberId,
     pub message: ElectionMessage,
 }
@@ -207,43 +207,43 @@ pub struct ElectionArrived {
 /// `true` if the process should wait for the transfer, i.e. this node is the leader and a peer is reachable.
 #[derive(Message)]
 #[rtype(result = "bool")]
-pub struct StopCommanded(pub &'static str);
+pub struct StopNode(pub &'static str);
 
 impl Handler<RaftChanged> for NodeActor {
     type Result = ();
 
     fn handle(&mut self, RaftChanged(view): RaftChanged, context: &mut Self::Context) {
         let now = time::now();
-        if let (None, Some(id)) = (self.parts.tools.cluster_id.get(), self.parts.raft.cluster_id()) {
-            log::info!("node {}: the cluster id is {id}", self.me());
+        if let (None, Some(id)) = (self.components.tools.cluster_id.get(), self.components.raft.cluster_id()) {
+            log::info!("node {}: the cluster id is {id}", self.node_id());
             // Cannot fail: only this actor sets the ID, and it is still unset.
-            let _ = self.parts.tools.cluster_id.set(id);
+            let _ = self.components.tools.cluster_id.set(id);
         }
-        self.follow_membership(now, context);
-        let effects = self.parts.cores.see_raft(now, view);
+        self.sync_membership(now, context);
+        let effects = self.components.cores.on_raft_change(now, view);
         self.perform(effects, context);
-        if self.parts.cores.has_applied_own_term()
-            && let Some(result) = self.unrecorded.take()
+        if self.components.cores.has_applied_own_term()
+            && let Some(result) = self.pending_election.take()
         {
-            if self.parts.raft.elections().is_empty() {
-                let (raft, links) = (self.parts.raft.clone(), self.parts.links.clone());
-                tokio::spawn(begin_with_newest_level(raft, links));
+            if self.components.raft.elections().is_empty() {
+                let (raft, links) = (self.components.raft.clone(), self.components.links.clone());
+                tokio::spawn(initialize_cluster_version(raft, links));
             }
             self.propose(Command::RecordElection(result));
         }
     }
 }
 
-impl Handler<HeartbeatArrived> for NodeActor {
+impl Handler<HeartbeatReceived> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, HeartbeatArrived { heartbeat, at }: HeartbeatArrived, context: &mut Self::Context) {
-        if self.parts.cores.has_failed() {
+    fn handle(&mut self, HeartbeatReceived { heartbeat, at }: HeartbeatReceived, context: &mut Self::Context) {
+        if self.components.cores.has_failed() {
             return;
         }
-        self.parts.raft.hear_clock(heartbeat.member, Date(heartbeat.unix_ms), at);
-        self.parts.shared.hear(heartbeat.member, at);
-        let effects = self.parts.cores.hear(at, heartbeat);
+        self.components.raft.record_clock_sample(heartbeat.member, UnixMillis(heartbeat.unix_ms), at);
+        self.components.shared.record_heartbeat(heartbeat.member, at);
+        let effects = self.components.cores.on_heartbeat(at, heartbeat);
         self.perform(effects, context);
     }
 }
@@ -252,17 +252,21 @@ impl Handler<PeerClosed> for NodeActor {
     type Result = ();
 
     fn handle(&mut self, PeerClosed(member): PeerClosed, context: &mut Self::Context) {
-        let effects = self.parts.cores.lose_connection(time::now(), member);
+        let effects = self.components.cores.on_disconnect(time::now(), member);
         self.perform(effects, context);
     }
 }
 
-impl Handler<ElectionArrived> for NodeActor {
+impl Handler<ElectionMessageReceived> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, ElectionArrived { from, message }: ElectionArrived, context: &mut Self::Context) {
-        verbose!("node {}: from node {}: {message:?}", self.me(), from.node);
-        let effects = self.parts.cores.receive(time::now(), from, message);
+    fn handle(
+        &mut self,
+        ElectionMessageReceived { from, message }: ElectionMessageReceived,
+        context: &mut Self::Context,
+    ) {
+        verbose!("node {}: from node {}: {message:?}", self.node_id(), from.node);
+        let effects = self.components.cores.receive(time::now(), from, message);
         self.perform(effects, context);
     }
 }
@@ -276,14 +280,14 @@ impl Handler<CoreInput> for NodeActor {
     type Result = ();
 
     fn handle(&mut self, input: CoreInput, context: &mut Self::Context) {
-        let effects = self.parts.cores.step(time::now(), input);
+        let effects = self.components.cores.step(time::now(), input);
         self.perform(effects, context);
     }
 }
 
 impl NodeActor {
     /// Propagates a membership change, first to the peer connections and then to the state machines.
-    fn follow_membership(&mut self, now: Moment, context: &mut Context<Self>) {
+    fn sync_membership(&mut self, now: MonotonicTime, context: &mut Context<Self>) {
         let membership = {
             let membership = self.memberships.borrow_and_update();
             if !membership.has_changed() {
@@ -291,30 +295,30 @@ impl NodeActor {
             }
             membership.clone()
         };
-        self.parts.links.follow(&membership);
-        if membership.voters != self.parts.cores.peers.membership().voters && !membership.is_changing() {
+        self.components.links.update_membership(&membership);
+        if membership.voters != self.components.cores.peers.membership().voters && !membership.is_changing() {
             let voters: Vec<String> = membership.voters.iter().map(ToString::to_string).collect();
-            log::info!("node {}: the voters are {}", self.me(), voters.join(", "));
-            if let Some(warning) = warning_of_size(membership.voters.len()) {
-                log::warn!("node {}: {warning}", self.me());
+            log::info!("node {}: the voters are {}", self.node_id(), voters.join(", "));
+            if let Some(warning) = cluster_size_warning(membership.voters.len()) {
+                log::warn!("node {}: {warning}", self.node_id());
             }
         }
-        let effects = self.parts.cores.follow(now, membership);
+        let effects = self.components.cores.on_membership_change(now, membership);
         self.perform(effects, context);
     }
 }
 
-impl Handler<StopCommanded> for NodeActor {
+impl Handler<StopNode> for NodeActor {
     type Result = bool;
 
-    fn handle(&mut self, StopCommanded(why): StopCommanded, context: &mut Self::Context) -> bool {
+    fn handle(&mut self, StopNode(reason): StopNode, context: &mut Self::Context) -> bool {
         let now = time::now();
-        let cores = &mut self.parts.cores;
-        let mut effects = cores.step(now, recovery::Input::Stop { why: why.to_owned() });
-        let (load, _, _) = self.parts.desk.load();
-        let state = cores.recovery.state_for_elections();
-        effects.extend(cores.step(now, election::Input::Own { load, state }));
+        let node_core = &mut self.components.cores;
+        let mut effects = node_core.step(now, recovery::Input::Stop { why: reason.to_owned() });
+        let (load, _, _) = self.components.desk.load();
+        let state = node_core.recovery.state_for_elections();
+        effects.extend(node_core.step(now, election::Input::Own { load, state }));
         self.perform(effects, context);
-        self.role() == RaftRole::Leader && self.parts.cores.peers.is_anybody_there(now)
+        self.role() == RaftRole::Leader && self.components.cores.peers.has_reachable_peer(now)
     }
 }

@@ -13,31 +13,31 @@ use image_cloud_base::id::{Load, MemberId, NodeId};
 use image_cloud_base::protocol::address::Address;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{self, Election, RaftView};
-use image_cloud_core::failure_detector::{self, Liveness};
-use image_cloud_core::failure_injection::{self, Failures};
+use image_cloud_core::failure_detector::{self, FailureDetector};
+use image_cloud_core::failure_injection::{self, FailureInjector};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::placement::{self, Placement};
+use image_cloud_core::placement::{self, PlacementTable};
 use image_cloud_core::recovery::{self, Recovery};
 
 pub use peers::Peers;
 
 /// The state machines of one node.
-pub struct Cores {
+pub struct NodeCore {
     pub election: Election,
-    pub liveness: Liveness,
-    pub placement: Placement,
+    pub liveness: FailureDetector,
+    pub placement: PlacementTable,
     pub recovery: Recovery,
-    pub failures: Failures,
+    pub failures: FailureInjector,
     pub peers: Peers,
     /// The most recently reported Raft state.
     pub raft: RaftView,
-    last_append: Option<Moment>,
+    last_append: Option<MonotonicTime>,
 }
 
 /// Settings for all state machines.
-pub struct Settings {
+pub struct CoreSettings {
     pub election: election::Settings,
     pub liveness: failure_detector::Settings,
     pub recovery: recovery::Settings,
@@ -57,7 +57,7 @@ pub enum CoreInput {
 
 /// A side effect for the caller to execute. It has already been propagated to the other state machines.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+pub enum CoreEffect {
     Election(election::Effect),
     Liveness(failure_detector::Effect),
     Recovery(recovery::Effect),
@@ -65,7 +65,7 @@ pub enum Effect {
 }
 
 /// The node's local measurements at one tick.
-pub struct Measured {
+pub struct TickSample {
     /// Smoothed load, used for coordinator elections.
     pub load: Load,
     /// Instantaneous load, used for job placement.
@@ -74,7 +74,7 @@ pub struct Measured {
     /// Jobs accepted since startup.
     pub jobs_accepted: u64,
     /// When Raft last accepted an append from the leader.
-    pub last_append: Option<Moment>,
+    pub last_append: Option<MonotonicTime>,
     /// Duration of the fsync in progress.
     pub disk_waits: Duration,
     /// Time that an entry has been waiting for a quorum.
@@ -83,15 +83,15 @@ pub struct Measured {
     pub round_trip: Duration,
 }
 
-impl Cores {
-    pub fn new(now: Moment, seed: u64, settings: Settings) -> Cores {
-        Cores {
+impl NodeCore {
+    pub fn new(now: MonotonicTime, seed: u64, settings: CoreSettings) -> NodeCore {
+        NodeCore {
             peers: Peers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
-            liveness: Liveness::new(settings.liveness),
-            placement: Placement::new(placement::Settings::default()),
+            liveness: FailureDetector::new(settings.liveness),
+            placement: PlacementTable::new(placement::Settings::default()),
             recovery: Recovery::new(settings.recovery, now),
-            failures: Failures::new(settings.failures, seed.wrapping_add(1), now),
+            failures: FailureInjector::new(settings.failures, seed.wrapping_add(1), now),
             raft: RaftView::default(),
             last_append: None,
         }
@@ -108,24 +108,24 @@ impl Cores {
     }
 
     /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
-    pub fn step(&mut self, now: Moment, input: impl Into<CoreInput>) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: impl Into<CoreInput>) -> Vec<CoreEffect> {
         let mut effects = Vec::new();
-        self.take(now, input, &mut effects);
+        self.dispatch(now, input, &mut effects);
         effects
     }
 
     /// Advances timers and feeds in the latest measurements.
-    pub fn tick(&mut self, now: Moment, measured: Measured) -> Vec<Effect> {
-        let Measured { load, pressure, workers, jobs_accepted, last_append, disk_waits, unconfirmed, round_trip } =
-            measured;
+    pub fn tick(&mut self, now: MonotonicTime, sample: TickSample) -> Vec<CoreEffect> {
+        let TickSample { load, pressure, workers, jobs_accepted, last_append, disk_waits, unconfirmed, round_trip } =
+            sample;
         let mut effects = self.step(now, failure_injection::Input::Tick);
         let (node, state) = (self.peers.me(), self.recovery.state());
         self.placement.step(now, placement::Input::Report { node, state, load: pressure, workers, jobs_accepted });
         if !self.has_failed() {
             if std::mem::replace(&mut self.last_append, last_append) != last_append {
-                self.take(now, failure_detector::Input::Appended, &mut effects);
+                self.dispatch(now, failure_detector::Input::Appended, &mut effects);
             }
-            self.take(now, failure_detector::Input::Tick, &mut effects);
+            self.dispatch(now, failure_detector::Input::Tick, &mut effects);
         }
         let state = self.recovery.state_for_elections();
         for input in [
@@ -135,29 +135,29 @@ impl Cores {
             election::Input::RoundTrip(round_trip),
             election::Input::Tick,
         ] {
-            self.take(now, input, &mut effects);
+            self.dispatch(now, input, &mut effects);
         }
-        self.take(now, recovery::Input::ActivePeers(self.peers.active(now)), &mut effects);
-        self.take(now, recovery::Input::Outsider(self.election.is_outsider()), &mut effects);
-        self.take(now, recovery::Input::Tick, &mut effects);
+        self.dispatch(now, recovery::Input::ActivePeers(self.peers.active(now)), &mut effects);
+        self.dispatch(now, recovery::Input::Outsider(self.election.is_excluded()), &mut effects);
+        self.dispatch(now, recovery::Input::Tick, &mut effects);
         effects
     }
 
     /// Handles a change of the Raft state.
-    pub fn see_raft(&mut self, now: Moment, view: RaftView) -> Vec<Effect> {
+    pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<CoreEffect> {
         self.raft = view.clone();
         let leader = view.leader.filter(|leader| *leader != self.peers.me());
         let applied = recovery::Input::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
         let mut effects = self.step(now, failure_detector::Input::Follows { leader });
-        self.take(now, election::Input::Raft(view), &mut effects);
-        self.take(now, applied, &mut effects);
+        self.dispatch(now, election::Input::Raft(view), &mut effects);
+        self.dispatch(now, applied, &mut effects);
         effects
     }
 
     /// Handles a peer's heartbeat. Must not be called during a simulated failure.
-    pub fn hear(&mut self, now: Moment, heartbeat: Heartbeat) -> Vec<Effect> {
+    pub fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<CoreEffect> {
         let MemberId { node, .. } = heartbeat.member;
-        self.peers.hear(heartbeat.clone(), now);
+        self.peers.record_heartbeat(heartbeat.clone(), now);
         // During a replacement, a node has two incarnations. Ignore the one that its node ID does not refer to.
         if !self.peers.is_current_incarnation(heartbeat.member) {
             return Vec::new();
@@ -171,12 +171,12 @@ impl Cores {
         };
         self.placement.step(now, report);
         let mut effects = self.step(now, failure_detector::Input::Heard { node });
-        self.take(now, election::Input::Heartbeat(heartbeat), &mut effects);
+        self.dispatch(now, election::Input::Heartbeat(heartbeat), &mut effects);
         effects
     }
 
     /// Handles the loss of the connection that carried `member`'s heartbeats.
-    pub fn lose_connection(&mut self, now: Moment, member: MemberId) -> Vec<Effect> {
+    pub fn on_disconnect(&mut self, now: MonotonicTime, member: MemberId) -> Vec<CoreEffect> {
         if self.has_failed() || !self.peers.is_current_incarnation(member) {
             return Vec::new();
         }
@@ -184,7 +184,7 @@ impl Cores {
     }
 
     /// Handles an election message from a peer.
-    pub fn receive(&mut self, now: Moment, from: MemberId, message: ElectionMessage) -> Vec<Effect> {
+    pub fn receive(&mut self, now: MonotonicTime, from: MemberId, message: ElectionMessage) -> Vec<CoreEffect> {
         if self.has_failed() {
             return Vec::new();
         }
@@ -192,76 +192,80 @@ impl Cores {
     }
 
     /// Handles a membership change.
-    pub fn follow(&mut self, now: Moment, membership: Membership) -> Vec<Effect> {
+    pub fn on_membership_change(&mut self, now: MonotonicTime, membership: Membership) -> Vec<CoreEffect> {
         let nodes = membership.nodes();
-        self.peers.follow(membership);
+        self.peers.set_membership(membership);
         if nodes.is_empty() {
             return Vec::new();
         }
-        let me = self.peers.me();
-        let others = nodes.iter().copied().filter(|node| *node != me).collect();
-        self.placement.step(now, placement::Input::Nodes(nodes.into_iter().chain([me]).collect()));
-        self.step(now, failure_detector::Input::Peers(others))
+        let node_id = self.peers.me();
+        let peer_ids = nodes.iter().copied().filter(|node| *node != node_id).collect();
+        self.placement.step(now, placement::Input::Nodes(nodes.into_iter().chain([node_id]).collect()));
+        self.step(now, failure_detector::Input::Peers(peer_ids))
     }
 
-    fn take(&mut self, now: Moment, input: impl Into<CoreInput>, effects: &mut Vec<Effect>) {
+    fn dispatch(&mut self, now: MonotonicTime, input: impl Into<CoreInput>, effects: &mut Vec<CoreEffect>) {
         let mut inputs = VecDeque::from([input.into()]);
         while let Some(input) = inputs.pop_front() {
-            let caused: Vec<Effect> = match input {
+            let produced: Vec<CoreEffect> = match input {
                 CoreInput::Election(input) => {
-                    self.election.step(now, input).into_iter().map(Effect::Election).collect()
+                    self.election.step(now, input).into_iter().map(CoreEffect::Election).collect()
                 }
                 CoreInput::Liveness(input) => {
-                    self.liveness.step(now, input).into_iter().map(Effect::Liveness).collect()
+                    self.liveness.step(now, input).into_iter().map(CoreEffect::Liveness).collect()
                 }
                 CoreInput::Recovery(input) => {
-                    self.recovery.step(now, input).into_iter().map(Effect::Recovery).collect()
+                    self.recovery.step(now, input).into_iter().map(CoreEffect::Recovery).collect()
                 }
-                CoreInput::Failure(input) => self.failures.step(now, input).into_iter().map(Effect::Failure).collect(),
+                CoreInput::Failure(input) => {
+                    self.failures.step(now, input).into_iter().map(CoreEffect::Failure).collect()
+                }
             };
-            for effect in caused {
-                self.tell_others(now, &effect, &mut inputs);
+            for effect in produced {
+                self.propagate(now, &effect, &mut inputs);
                 effects.push(effect);
             }
         }
     }
 
     /// Enqueues the inputs that `effect` implies for the other state machines.
-    fn tell_others(&mut self, now: Moment, effect: &Effect, inputs: &mut VecDeque<CoreInput>) {
-        let mut tell = |input: CoreInput| inputs.push_back(input);
+    fn propagate(&mut self, now: MonotonicTime, effect: &CoreEffect, inputs: &mut VecDeque<CoreInput>) {
+        let mut enqueue = |input: CoreInput| inputs.push_back(input);
         match effect {
-            Effect::Election(election::Effect::AskFinding { round, node }) => {
-                tell(failure_detector::Input::Asked { round: *round, node: *node }.into());
+            CoreEffect::Election(election::Effect::AskFinding { round, node }) => {
+                enqueue(failure_detector::Input::Asked { round: *round, node: *node }.into());
             }
-            Effect::Election(election::Effect::CoordinatorConfirmed(coordinator)) => {
-                tell(recovery::Input::Coordinator(Some(*coordinator)).into());
+            CoreEffect::Election(election::Effect::CoordinatorConfirmed(coordinator)) => {
+                enqueue(recovery::Input::Coordinator(Some(*coordinator)).into());
             }
-            Effect::Election(election::Effect::CoordinatorLost) => tell(recovery::Input::Coordinator(None).into()),
-            Effect::Liveness(failure_detector::Effect::Found { round, node, finding }) => {
-                tell(election::Input::Found { round: *round, node: *node, finding: *finding }.into());
+            CoreEffect::Election(election::Effect::CoordinatorLost) => {
+                enqueue(recovery::Input::Coordinator(None).into())
             }
-            Effect::Liveness(failure_detector::Effect::Suspected { node, cause }) => {
+            CoreEffect::Liveness(failure_detector::Effect::Found { round, node, finding }) => {
+                enqueue(election::Input::Found { round: *round, node: *node, finding: *finding }.into());
+            }
+            CoreEffect::Liveness(failure_detector::Effect::Suspected { node, cause }) => {
                 self.placement.step(now, placement::Input::Lost(*node));
-                tell(election::Input::Suspected { node: *node, cause: *cause }.into());
+                enqueue(election::Input::Suspected { node: *node, cause: *cause }.into());
             }
-            Effect::Liveness(failure_detector::Effect::Trusted { node }) => {
-                tell(election::Input::Trusted { node: *node }.into());
+            CoreEffect::Liveness(failure_detector::Effect::Trusted { node }) => {
+                enqueue(election::Input::Trusted { node: *node }.into());
             }
-            Effect::Recovery(recovery::Effect::Adopt(answer)) => {
-                self.placement.step(now, placement::Input::Adopt(answer.placements.clone()));
-                if let Some(coordinator) = answer.coordinator {
-                    tell(election::Input::Learned(coordinator).into());
+            CoreEffect::Recovery(recovery::Effect::Adopt(response)) => {
+                self.placement.step(now, placement::Input::Adopt(response.placements.clone()));
+                if let Some(coordinator) = response.coordinator {
+                    enqueue(election::Input::Learned(coordinator).into());
                 }
             }
-            Effect::Failure(failure_injection::Effect::Fail { duration }) => {
-                let why = format!("simulated failure for {:.1} s", duration.as_secs_f64());
-                tell(recovery::Input::Failed { why }.into());
+            CoreEffect::Failure(failure_injection::Effect::Fail { duration }) => {
+                let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());
+                enqueue(recovery::Input::Failed { why: reason }.into());
             }
-            Effect::Failure(failure_injection::Effect::Recover) => {
-                tell(failure_detector::Input::Resumed.into());
-                tell(recovery::Input::FailureOver.into());
+            CoreEffect::Failure(failure_injection::Effect::Recover) => {
+                enqueue(failure_detector::Input::Resumed.into());
+                enqueue(recovery::Input::FailureOver.into());
             }
-            Effect::Election(_) | Effect::Liveness(_) | Effect::Recovery(_) => {}
+            CoreEffect::Election(_) | CoreEffect::Liveness(_) | CoreEffect::Recovery(_) => {}
         }
     }
 }

@@ -6,7 +6,7 @@ use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 
 /// CPU time and memory used by the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// Total CPU time of all threads since startup.
     pub cpu: Duration,
     /// Resident memory in bytes.
@@ -14,12 +14,12 @@ pub struct Usage {
 }
 
 /// Returns the current resource usage of this process, or zeros if it is unavailable.
-pub fn usage() -> Usage {
+pub fn usage() -> ResourceUsage {
     let pid = Pid::from_u32(std::process::id());
     let mut system = System::new();
     let kind = ProcessRefreshKind::nothing().with_cpu().with_memory();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, kind);
-    system.process(pid).map_or_else(Usage::default, |process| Usage {
+    system.process(pid).map_or_else(ResourceUsage::default, |process| ResourceUsage {
         cpu: Duration::from_millis(process.accumulated_cpu_time()),
         memory_bytes: process.memory(),
     })

@@ -15,12 +15,12 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use image_cloud_base::config::newest_level;
-use image_cloud_base::fs::{create_private_directory, sync_name};
+use image_cloud_base::config::max_supported_version;
+use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::log_tail::LogEnd;
-use image_cloud_base::protocol::status::OldCopy;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::log_tail::LogTail;
+use image_cloud_base::protocol::status::StaleData;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -30,23 +30,23 @@ use crate::raft::log_tail;
 
 /// The format number of cluster version 7. From version 8, the format number equals the cluster version, so that an
 /// older binary can report the mismatch instead of treating the data as corrupt.
-const FORMAT: u32 = 5;
+const LEGACY_FORMAT: u32 = 5;
 
 const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "node.toml";
 const RAFT_DIRECTORY: &str = "raft";
-const OLD_COPY_FILE: &str = "old-copy.toml";
+const STALE_MARKER_FILE: &str = "old-copy.toml";
 
 /// Every entry that a node creates in its directory.
-const OWN_ENTRIES: [&str; 7] =
-    [LOCK_FILE, IDENTITY_FILE, "node.toml.new", RAFT_DIRECTORY, "raft.begun", OLD_COPY_FILE, "old-copy.toml.new"];
+const KNOWN_ENTRIES: [&str; 7] =
+    [LOCK_FILE, IDENTITY_FILE, "node.toml.new", RAFT_DIRECTORY, "raft.begun", STALE_MARKER_FILE, "old-copy.toml.new"];
 
 /// An open data directory. Its lock is released on drop or when the process exits.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     member: MemberId,
-    level: AtomicU16,
+    version: AtomicU16,
     _lock: File,
 }
 
@@ -75,7 +75,7 @@ pub enum DataDirError {
     )]
     FormatTooNew { path: PathBuf, found: u32 },
     #[error(
-        "{path} has format {found}, which this program does not read any more (it reads {FORMAT}): use the release that wrote it, or move \
+        "{path} has format {found}, which this program does not read any more (it reads {LEGACY_FORMAT}): use the release that wrote it, or move \
          the directory away and begin with an empty one"
     )]
     FormatTooOld { path: PathBuf, found: u32 },
@@ -92,7 +92,7 @@ pub enum DataDirError {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Identity {
+struct StoredIdentity {
     format: u32,
     node: u16,
     incarnation: String,
@@ -100,7 +100,7 @@ struct Identity {
 
 /// Parsed first, so that a newer format is not mistaken for corruption.
 #[derive(Deserialize)]
-struct Format {
+struct FormatHeader {
     format: u32,
 }
 
@@ -108,31 +108,31 @@ impl DataDir {
     /// Opens or creates the data directory of `node` and restricts it to its owner. A new directory gets a random
     /// incarnation, which is synced to disk along with the directory entries that lead to it.
     pub fn open(path: &Path, node: NodeId) -> Result<DataDir, DataDirError> {
-        let io = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
-        if !create_private_directory(path).map_err(io)? {
+        let io_error = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
+        if !create_private_directory(path).map_err(io_error)? {
             log::warn!(
                 "node {node}: other users of this machine can look into {}, where the key-value store lies: have its owner run \
                  `chmod 700 {0}`, or give the node a disk that keeps modes",
                 path.display()
             );
         }
-        let lock = lock(path)?;
+        let lock = acquire_lock(path)?;
         let identity_path = path.join(IDENTITY_FILE);
-        let (member, level) = match fs::read_to_string(&identity_path) {
-            Ok(text) => read_identity(path, &identity_path, &text, node)?,
+        let (member, version) = match fs::read_to_string(&identity_path) {
+            Ok(text) => parse_identity_for_node(path, &identity_path, &text, node)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if path.join(RAFT_DIRECTORY).exists() {
                     // A log without an identity must neither be deleted nor vote under a new identity.
                     return Err(DataDirError::Corrupt { path: identity_path, what: "it is missing".to_owned() });
                 }
-                (create_identity(path, node)?, Level::UNNAMED)
+                (create_identity(path, node)?, ClusterVersion::UNVERSIONED)
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 return Err(DataDirError::Corrupt { path: identity_path, what: "it is not text".to_owned() });
             }
             Err(error) => return Err(DataDirError::Io { what: "read", path: identity_path, error }),
         };
-        Ok(DataDir { path: path.to_owned(), member, level: AtomicU16::new(level.0), _lock: lock })
+        Ok(DataDir { path: path.to_owned(), member, version: AtomicU16::new(version.0), _lock: lock })
     }
 
     /// Opens the data directory of `node` if it exists. Modifies only the lock file and the directory's permissions.
@@ -154,23 +154,25 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if `path` is not a data directory, is unreadable or is corrupt.
-    pub fn last_entries(path: &Path, last: usize, all: bool) -> Result<LogEnd, DataDirError> {
-        let unreadable = |path: PathBuf| move |error| DataDirError::Io { what: "read", path, error };
-        let identity = path.join(IDENTITY_FILE);
-        let text = fs::read_to_string(&identity).map_err(|error| match error.kind() {
+    pub fn last_entries(path: &Path, limit: usize, include_all: bool) -> Result<LogTail, DataDirError> {
+        let read_error = |path: PathBuf| move |error| DataDirError::Io { what: "read", path, error };
+        let identity_path = path.join(IDENTITY_FILE);
+        let text = fs::read_to_string(&identity_path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => DataDirError::NoDataDirectory { path: path.to_owned() },
-            _ => unreadable(identity.clone())(error),
+            _ => read_error(identity_path.clone())(error),
         })?;
-        let (member, _) = read_any_identity(path, &identity, &text)?;
-        let raft = path.join(RAFT_DIRECTORY);
-        log_tail::of_directory(&raft, member.node, last, all).map_err(unreadable(raft))
+        let (member, _) = parse_identity(path, &identity_path, &text)?;
+        let raft_dir = path.join(RAFT_DIRECTORY);
+        log_tail::tail_from_directory(&raft_dir, member.node, limit, include_all).map_err(read_error(raft_dir))
     }
 
     /// Returns the member that owns the directory, or `None` if its identity cannot be read. Works while the directory
     /// is locked.
     pub fn member_at(path: &Path, node: NodeId) -> Option<MemberId> {
-        let identity = path.join(IDENTITY_FILE);
-        read_identity(path, &identity, &fs::read_to_string(&identity).ok()?, node).ok().map(|(member, _)| member)
+        let identity_path = path.join(IDENTITY_FILE);
+        parse_identity_for_node(path, &identity_path, &fs::read_to_string(&identity_path).ok()?, node)
+            .ok()
+            .map(|(member, _)| member)
     }
 
     /// Returns the total size of the files in the directory.
@@ -179,79 +181,79 @@ impl DataDir {
     /// Returns [`DataDirError::Foreign`] if the directory contains an entry that a node did not create, or
     /// [`DataDirError::Io`].
     pub fn size_bytes(&self) -> Result<u64, DataDirError> {
-        let io = |error| DataDirError::Io { what: "read", path: self.path.clone(), error };
-        for entry in fs::read_dir(&self.path).map_err(io)? {
-            let name = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
-            if !OWN_ENTRIES.contains(&name.as_str()) {
+        let io_error = |error| DataDirError::Io { what: "read", path: self.path.clone(), error };
+        for entry in fs::read_dir(&self.path).map_err(io_error)? {
+            let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
+            if !KNOWN_ENTRIES.contains(&name.as_str()) {
                 return Err(DataDirError::Foreign { path: self.path.clone(), name });
             }
         }
-        size_of(&self.path).map_err(io)
+        directory_size(&self.path).map_err(io_error)
     }
 
     /// Creates a staging directory for `node` next to its final `path`, so that a node never starts from an incomplete
     /// directory.
     pub fn create_beside(path: &Path, extension: &str, node: NodeId) -> Result<DataDir, DataDirError> {
-        let new = path.with_extension(extension);
+        let temp_path = path.with_extension(extension);
         // Clean up after an interrupted attempt.
-        delete(&new)?;
-        DataDir::open(&new, node)
+        remove_dir_if_exists(&temp_path)?;
+        DataDir::open(&temp_path, node)
     }
 
     /// Swaps the two directories. If the file system supports atomic exchange, both paths are valid at all times.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
-        let io = |what| move |error| DataDirError::Io { what, path: self.path.clone(), error };
-        let io_in_place = io("put in its place");
+        let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
+        let swap_error = io_error("put in its place");
         match renameat_with(CWD, &self.path, CWD, &other.path, RenameFlags::EXCHANGE) {
             // The file system has no atomic exchange, so fall back to three renames.
             Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
-                let aside = self.path.with_added_extension("aside");
-                fs::rename(&other.path, &aside).map_err(&io_in_place)?;
+                let temp_path = self.path.with_added_extension("aside");
+                fs::rename(&other.path, &temp_path).map_err(&swap_error)?;
                 if let Err(error) = fs::rename(&self.path, &other.path) {
                     // Roll back the first rename. If that also fails, report the original error.
-                    let _ = fs::rename(&aside, &other.path);
-                    return Err(io_in_place(error));
+                    let _ = fs::rename(&temp_path, &other.path);
+                    return Err(swap_error(error));
                 }
-                fs::rename(&aside, &self.path).map_err(io_in_place)?;
+                fs::rename(&temp_path, &self.path).map_err(swap_error)?;
             }
-            swapped => swapped.map_err(|error| io_in_place(error.into()))?,
+            result => result.map_err(|error| swap_error(error.into()))?,
         }
-        sync_name(&self.path).map_err(io("sync the parent of"))
+        sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
     }
 
     /// Renames the directory and syncs its parent.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
-        let io = |what| move |error| DataDirError::Io { what, path: self.path.clone(), error };
-        fs::rename(&self.path, to).map_err(io("move away"))?;
-        sync_name(&self.path).map_err(io("sync the parent of"))
+        let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
+        fs::rename(&self.path, to).map_err(io_error("move away"))?;
+        sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
     }
 
     /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
     pub fn delete(self) -> Result<(), DataDirError> {
-        let doomed = self.path.with_extension("deleted");
+        let trash_path = self.path.with_extension("deleted");
         // Clean up after an interrupted deletion.
-        delete(&doomed)?;
-        self.rename(&doomed)?;
-        delete(&doomed)
+        remove_dir_if_exists(&trash_path)?;
+        self.rename(&trash_path)?;
+        remove_dir_if_exists(&trash_path)
     }
 
     /// Writes a marker that flags this directory's data as stale. The marker persists until the directory is deleted.
-    pub fn mark_old_copy(&self, old_copy: OldCopy) -> Result<(), DataDirError> {
-        let path = self.path.join(OLD_COPY_FILE);
-        let io = |error| DataDirError::Io { what: "write", path: path.clone(), error };
-        let text = toml::to_string(&old_copy).map_err(|error| io(io::Error::other(error)))?;
+    pub fn mark_stale(&self, stale_data: StaleData) -> Result<(), DataDirError> {
+        let path = self.path.join(STALE_MARKER_FILE);
+        let io_error = |error| DataDirError::Io { what: "write", path: path.clone(), error };
+        let text = toml::to_string(&stale_data).map_err(|error| io_error(io::Error::other(error)))?;
         let text = format!(
             "# This directory is an older copy of the node's data: its log ends at `has`, and it had confirmed `had`.\n{text}"
         );
-        write_whole(&self.path, OLD_COPY_FILE, &text).map_err(io)
+        write_atomically(&self.path, STALE_MARKER_FILE, &text).map_err(io_error)
     }
 
-    /// Reads the marker written by [`mark_old_copy`](Self::mark_old_copy), if any.
-    pub fn old_copy(&self) -> Result<Option<OldCopy>, DataDirError> {
-        let path = self.path.join(OLD_COPY_FILE);
+    /// Reads the marker written by [`mark_stale`](Self::mark_stale), if any.
+    pub fn stale_data(&self) -> Result<Option<StaleData>, DataDirError> {
+        let path = self.path.join(STALE_MARKER_FILE);
         match fs::read_to_string(&path) {
             Ok(text) => match toml::from_str(&text) {
-                Ok(old_copy) => Ok(Some(old_copy)),
+                Ok(stale_data) => Ok(Some(stale_data)),
                 Err(error) => Err(DataDirError::Corrupt { path, what: error.message().to_owned() }),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -265,14 +267,14 @@ impl DataDir {
     }
 
     /// Returns the last recorded cluster version.
-    pub fn level(&self) -> Level {
-        Level(self.level.load(Ordering::Relaxed))
+    pub fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion(self.version.load(Ordering::Relaxed))
     }
 
     /// Persists the cluster version. From then on, the directory may contain data that older binaries cannot read.
-    pub fn note_level(&self, level: Level) -> Result<(), DataDirError> {
-        write_identity(&self.path, self.member, format_of(level))?;
-        self.level.store(level.0, Ordering::Relaxed);
+    pub fn set_cluster_version(&self, version: ClusterVersion) -> Result<(), DataDirError> {
+        write_identity(&self.path, self.member, format_for_version(version))?;
+        self.version.store(version.0, Ordering::Relaxed);
         Ok(())
     }
 
@@ -286,7 +288,7 @@ impl DataDir {
     }
 }
 
-fn delete(directory: &Path) -> Result<(), DataDirError> {
+fn remove_dir_if_exists(directory: &Path) -> Result<(), DataDirError> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(DataDirError::Io { what: "delete", path: directory.to_owned(), error })
@@ -295,23 +297,28 @@ fn delete(directory: &Path) -> Result<(), DataDirError> {
     }
 }
 
-fn size_of(directory: &Path) -> io::Result<u64> {
+fn directory_size(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        bytes += if entry.file_type()?.is_dir() { size_of(&entry.path())? } else { entry.metadata()?.len() };
+        bytes += if entry.file_type()?.is_dir() { directory_size(&entry.path())? } else { entry.metadata()?.len() };
     }
     Ok(bytes)
 }
 
-fn lock(path: &Path) -> Result<File, DataDirError> {
+fn acquire_lock(path: &Path) -> Result<File, DataDirError> {
     let file_path = path.join(LOCK_FILE);
-    let io = |what| {
+    let io_error = |operation| {
         let path = file_path.clone();
-        move |error| DataDirError::Io { what, path, error }
+        move |error| DataDirError::Io { what: operation, path, error }
     };
-    let mut file =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&file_path).map_err(io("open"))?;
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&file_path)
+        .map_err(io_error("open"))?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -321,44 +328,45 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
             let pid = if pid.trim().is_empty() { "?".to_owned() } else { pid.trim().to_owned() };
             return Err(DataDirError::AlreadyRunning { path: path.to_owned(), pid });
         }
-        Err(TryLockError::Error(error)) => return Err(io("lock")(error)),
+        Err(TryLockError::Error(error)) => return Err(io_error("lock")(error)),
     }
-    file.set_len(0).map_err(io("write"))?;
-    writeln!(file, "{}", std::process::id()).map_err(io("write"))?;
+    file.set_len(0).map_err(io_error("write"))?;
+    writeln!(file, "{}", std::process::id()).map_err(io_error("write"))?;
     Ok(file)
 }
 
-fn format_of(level: Level) -> u32 {
-    if level == Level::UNNAMED { FORMAT } else { level.0.into() }
+fn format_for_version(version: ClusterVersion) -> u32 {
+    if version == ClusterVersion::UNVERSIONED { LEGACY_FORMAT } else { version.0.into() }
 }
 
-fn read_identity(
+fn parse_identity_for_node(
     path: &Path,
     identity_path: &Path,
     text: &str,
     node: NodeId,
-) -> Result<(MemberId, Level), DataDirError> {
-    let (member, level) = read_any_identity(path, identity_path, text)?;
+) -> Result<(MemberId, ClusterVersion), DataDirError> {
+    let (member, version) = parse_identity(path, identity_path, text)?;
     if member.node != node {
         return Err(DataDirError::BelongsTo { path: path.to_owned(), id: member.node });
     }
-    Ok((member, level))
+    Ok((member, version))
 }
 
-fn read_any_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(MemberId, Level), DataDirError> {
-    let corrupt = |what: String| DataDirError::Corrupt { path: identity_path.to_owned(), what };
-    let Format { format } = toml::from_str(&format_line(text)).map_err(|_| corrupt("it has no format".to_owned()))?;
-    if format > format_of(newest_level()) {
+fn parse_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(MemberId, ClusterVersion), DataDirError> {
+    let corrupt = |reason: String| DataDirError::Corrupt { path: identity_path.to_owned(), what: reason };
+    let FormatHeader { format } =
+        toml::from_str(&format_line(text)).map_err(|_| corrupt("it has no format".to_owned()))?;
+    if format > format_for_version(max_supported_version()) {
         return Err(DataDirError::FormatTooNew { path: path.to_owned(), found: format });
     }
-    if format < FORMAT {
+    if format < LEGACY_FORMAT {
         return Err(DataDirError::FormatTooOld { path: path.to_owned(), found: format });
     }
-    let identity: Identity = toml::from_str(text).map_err(|error| corrupt(error.message().to_owned()))?;
+    let identity: StoredIdentity = toml::from_str(text).map_err(|error| corrupt(error.message().to_owned()))?;
     let incarnation = identity.incarnation.parse().map_err(corrupt)?;
     let node = NodeId(identity.node);
-    let level = if format == FORMAT { Level::UNNAMED } else { Level(format as u16) };
-    Ok((MemberId { node, incarnation }, level))
+    let version = if format == LEGACY_FORMAT { ClusterVersion::UNVERSIONED } else { ClusterVersion(format as u16) };
+    Ok((MemberId { node, incarnation }, version))
 }
 
 /// Extracts only the `format` line, because a newer binary may have written other lines that this one cannot parse.
@@ -370,7 +378,7 @@ fn create_identity(path: &Path, node: NodeId) -> Result<MemberId, DataDirError> 
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random).map_err(|_| DataDirError::NoRandomness { path: path.to_owned() })?;
     let member = MemberId { node, incarnation: Incarnation(u64::from_be_bytes(random)) };
-    write_identity(path, member, FORMAT).map(|()| member)
+    write_identity(path, member, LEGACY_FORMAT).map(|()| member)
 }
 
 fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format: u32) -> Result<(), DataDirError> {
@@ -378,19 +386,19 @@ fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format:
         "# The incarnation tells this directory from earlier ones of this node. The format rises when an upgrade is finished.\n\
          format = {format}\nnode = {node}\nincarnation = \"{incarnation}\"\n"
     );
-    let io = |error| DataDirError::Io { what: "write", path: path.join(IDENTITY_FILE), error };
-    write_whole(path, IDENTITY_FILE, &text).map_err(io)
+    let io_error = |error| DataDirError::Io { what: "write", path: path.join(IDENTITY_FILE), error };
+    write_atomically(path, IDENTITY_FILE, &text).map_err(io_error)
 }
 
 /// Replaces a file atomically, so that a crash leaves either the old or the new contents.
-fn write_whole(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+fn write_atomically(directory: &Path, name: &str, text: &str) -> io::Result<()> {
     let temporary = directory.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     let path = directory.join(name);
     fs::rename(&temporary, &path)?;
-    sync_name(&path)
+    sync_parent_directory(&path)
 }
 
 #[cfg(test)]
@@ -402,7 +410,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_keeps_its_node_and_its_incarnation() {
+    fn node_id_and_incarnation_are_persisted() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("data/node-1");
         let first = DataDir::open(&path, NodeId(1)).unwrap().member();
@@ -415,7 +423,7 @@ mod tests {
 
     /// The log contains every key and value, and a directory from an earlier release may still be world-readable.
     #[test]
-    fn only_its_owner_can_look_into_a_directory() {
+    fn directory_is_private_to_owner() {
         let root = tempfile::tempdir().unwrap();
         let (data, path) = (root.path().join("data"), root.path().join("data/node-1"));
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -427,21 +435,21 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_keeps_the_level() {
+    fn cluster_version_is_persisted() {
         let root = tempfile::tempdir().unwrap();
         let first = DataDir::open(root.path(), NodeId(1)).unwrap();
-        assert_eq!(first.level(), Level::UNNAMED);
+        assert_eq!(first.cluster_version(), ClusterVersion::UNVERSIONED);
         let member = first.member();
-        first.note_level(Level::NEWEST).unwrap();
+        first.set_cluster_version(ClusterVersion::NEWEST).unwrap();
         drop(first);
-        let again = DataDir::open(root.path(), NodeId(1)).unwrap();
-        assert_eq!((again.member(), again.level()), (member, Level::NEWEST));
+        let reopened = DataDir::open(root.path(), NodeId(1)).unwrap();
+        assert_eq!((reopened.member(), reopened.cluster_version()), (member, ClusterVersion::NEWEST));
     }
 
     #[test]
-    fn two_processes_do_not_share_a_directory() {
+    fn locked_directory_cannot_be_opened_twice() {
         let root = tempfile::tempdir().unwrap();
-        let _held = DataDir::open(root.path(), NodeId(1)).unwrap();
+        let _guard = DataDir::open(root.path(), NodeId(1)).unwrap();
         match DataDir::open(root.path(), NodeId(1)) {
             Err(DataDirError::AlreadyRunning { pid, .. }) => assert_eq!(pid, std::process::id().to_string()),
             other => panic!("{other:?}"),
@@ -449,26 +457,26 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_of_an_older_copy_stays_until_the_directory_is_deleted() {
+    fn stale_marker_persists_until_directory_is_deleted() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("node-1");
         let directory = DataDir::open(&path, NodeId(1)).unwrap();
-        assert_eq!(directory.old_copy().unwrap(), None);
+        assert_eq!(directory.stale_data().unwrap(), None);
         let position = |term, length| LogPosition { term: Term(term), length };
-        let old_copy = OldCopy { has: position(3, 70), had: position(4, 90) };
-        directory.mark_old_copy(old_copy).unwrap();
+        let stale_data = StaleData { has: position(3, 70), had: position(4, 90) };
+        directory.mark_stale(stale_data).unwrap();
         drop(directory);
         let directory = DataDir::open(&path, NodeId(1)).unwrap();
-        assert_eq!(directory.old_copy().unwrap(), Some(old_copy));
+        assert_eq!(directory.stale_data().unwrap(), Some(stale_data));
         assert!(directory.size_bytes().unwrap() > 0, "nothing in it is a stranger's");
         directory.delete().unwrap();
-        assert_eq!(DataDir::open(&path, NodeId(1)).unwrap().old_copy().unwrap(), None);
+        assert_eq!(DataDir::open(&path, NodeId(1)).unwrap().stale_data().unwrap(), None);
     }
 
     #[test]
-    fn a_damaged_identity_is_reported_and_not_replaced() {
+    fn corrupt_identity_is_reported_and_not_replaced() {
         let root = tempfile::tempdir().unwrap();
-        let identity = root.path().join(IDENTITY_FILE);
+        let identity_path = root.path().join(IDENTITY_FILE);
         DataDir::open(root.path(), NodeId(1)).unwrap();
 
         for (text, expected) in [
@@ -478,12 +486,12 @@ mod tests {
             ("format = 5\nnode = 1\nincarnation = \"xyz\"\n", "not an incarnation"),
             ("", "no format"),
         ] {
-            fs::write(&identity, text).unwrap();
+            fs::write(&identity_path, text).unwrap();
             let error = DataDir::open(root.path(), NodeId(1)).unwrap_err().to_string();
             assert!(error.contains(expected), "{text:?}: {error}");
         }
 
-        fs::remove_file(&identity).unwrap();
+        fs::remove_file(&identity_path).unwrap();
         fs::create_dir(root.path().join(RAFT_DIRECTORY)).unwrap();
         let error = DataDir::open(root.path(), NodeId(1)).unwrap_err();
         assert!(matches!(error, DataDirError::Corrupt { .. }), "{error}");

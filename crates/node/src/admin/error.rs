@@ -8,10 +8,10 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::units::format::{count, size};
+use image_cloud_base::units::format::{format_size, pluralize};
 use thiserror::Error;
 
-use crate::transport::dns::NoAddress;
+use crate::transport::dns::ResolveError;
 
 #[derive(Debug, Error)]
 pub enum NodeError {
@@ -48,17 +48,17 @@ pub enum NodeError {
          the nodes serve this machine alone"
     )]
     NoHomeNetwork,
-    #[error("{address} is not an address of this machine{}: correct --home", in_words(.found))]
+    #[error("{address} is not an address of this machine{}: correct --home", format_lan_addresses(.found))]
     NotOfThisMachine { address: IpAddr, found: Vec<IpAddr> },
     #[error(
         "this would delete {path} ({}): the log, the snapshots and the vote of node {id}, which nothing brings back; to do so, add --yes",
-        size(*.bytes)
+        format_size(*.bytes)
     )]
     NotConfirmed { id: NodeId, path: std::path::PathBuf, bytes: u64 },
     #[error(
         "this would delete {} ({}): all that {} have, and the cluster's keys, without which no locked picture opens any more, and which nothing \
          brings back; to do so, add --yes",
-        .data.display(), size(*.bytes), count(*.nodes as u64, "node", "nodes")
+        .data.display(), format_size(*.bytes), pluralize(*.nodes as u64, "node", "nodes")
     )]
     NotConfirmedAll { data: PathBuf, nodes: usize, bytes: u64 },
     #[error(
@@ -66,7 +66,7 @@ pub enum NodeError {
     )]
     PortInUse { address: Address, flag: &'static str, source: io::Error },
     #[error("cannot listen on {address}: {source}; correct the name, or choose another address with {flag}")]
-    NoAddress { address: Address, flag: &'static str, source: NoAddress },
+    NoAddress { address: Address, flag: &'static str, source: ResolveError },
     #[error(
         "node {node} was removed from the cluster, or replaced in it, and has stopped: its data in {directory} is of no use any more; to \
          bring it back delete that directory, start it with --join, and run `client members replace {node} ADDRESS` if `client members` \
@@ -80,7 +80,7 @@ pub enum NodeError {
     #[error("two of these directories are of node {node}: show them one after the other")]
     SameNode { node: NodeId },
     #[error(transparent)]
-    SoleMember(#[from] super::restore_error::SoleMemberError),
+    SoleMember(#[from] super::restore_error::DisasterRecoveryError),
     #[error("{0}; one that was added to a running cluster needs its address, with --listen, and the first time --join")]
     NotConfigured(ConfigError),
     #[error("cannot use {path} as the cover: {reason}")]
@@ -94,9 +94,13 @@ pub enum NodeError {
     System(String),
 }
 
-fn in_words(found: &[IpAddr]) -> String {
-    let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-    if found.is_empty() { String::new() } else { format!(", which is {} in the home network", found.join(" and ")) }
+fn format_lan_addresses(addresses: &[IpAddr]) -> String {
+    let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    if addresses.is_empty() {
+        String::new()
+    } else {
+        format!(", which is {} in the home network", addresses.join(" and "))
+    }
 }
 
 impl NodeError {
@@ -130,8 +134,8 @@ impl NodeError {
     }
 
     /// Returns whether the backup or disk used for recovery is corrupt.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, NodeError::SoleMember(error) if error.is_damage())
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, NodeError::SoleMember(error) if error.is_corruption())
     }
 
     /// Returns whether the node was removed from the cluster, in which case restarting it will not help.

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use image_cloud_base::config::secrets::NODE_YEARS;
-use image_cloud_base::config::secrets::bundles::{self, Bundles, Occasion};
+use image_cloud_base::config::secrets::NODE_VALIDITY_YEARS;
+use image_cloud_base::config::secrets::bundles::{self, BundleAction, Bundles};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 
 use super::error::NodeError;
@@ -13,23 +13,23 @@ use super::error::NodeError;
 ///
 /// # Errors
 /// Fails if a node has a wildcard address or the bundles cannot be created.
-pub fn init(config: &ClusterConfig, out: &Path, occasion: Occasion) -> Result<String, NodeError> {
+pub fn init(config: &ClusterConfig, out: &Path, action: BundleAction) -> Result<String, NodeError> {
     if let Some(node) = config.nodes.iter().find(|node| node.http.is_unspecified()) {
         return Err(NodeError::FoundNowhere { address: node.http.clone() });
     }
-    let bundles = bundles::make(out, &config.nodes, occasion)?;
-    Ok(instructions(config, &bundles, occasion))
+    let bundles = bundles::generate(out, &config.nodes, action)?;
+    Ok(format_instructions(config, &bundles, action))
 }
 
 /// Creates a bundle for an additional node of the cluster whose secrets are in `out`, and returns deployment
 /// instructions for the operator.
 pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
-    let bundles = bundles::make(out, std::slice::from_ref(node), Occasion::Add)?;
+    let bundles = bundles::generate(out, std::slice::from_ref(node), BundleAction::Add)?;
     let (id, http) = (node.id, &node.http);
     let path = bundles.nodes.first().map(|(_, path)| path.clone()).unwrap_or_default();
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!(
-        "Made the bundle of node {id}, for {http}, valid for {NODE_YEARS} years. Copy {} to its machine, and nowhere else, with the others' \
+        "Made the bundle of node {id}, for {http}, valid for {NODE_VALIDITY_YEARS} years. Copy {} to its machine, and nowhere else, with the others' \
          cluster.toml beside it, and there:\n  \
          cloud-node {id} --listen {http} --secrets {name} --join\n\
          Then let it in, from here:\n  \
@@ -40,20 +40,20 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     ))
 }
 
-fn instructions(config: &ClusterConfig, bundles: &Bundles, occasion: Occasion) -> String {
+fn format_instructions(config: &ClusterConfig, bundles: &Bundles, action: BundleAction) -> String {
     let mut text = String::new();
-    let mut line = |words: String| {
-        let _ = writeln!(text, "{words}");
+    let mut line = |message: String| {
+        let _ = writeln!(text, "{message}");
     };
     let operator = bundles.operator.display();
-    match occasion {
-        Occasion::Create => line(format!("Made the secrets of a new cluster of {} nodes.", bundles.nodes.len())),
-        Occasion::Renew | Occasion::Add => line(format!(
+    match action {
+        BundleAction::Create => line(format!("Made the secrets of a new cluster of {} nodes.", bundles.nodes.len())),
+        BundleAction::Renew | BundleAction::Add => line(format!(
             "Made new certificates for {} nodes; cluster key, authority and admin token are the same as before.",
             bundles.nodes.len()
         )),
     }
-    line(format!("The certificates are valid for {NODE_YEARS} years; after that: cloud-node init --renew.\n"));
+    line(format!("The certificates are valid for {NODE_VALIDITY_YEARS} years; after that: cloud-node init --renew.\n"));
     line(
         "Copy each directory to its machine, and nowhere else; its mode stays 0700, that of the files 0600:".to_owned(),
     );
@@ -73,7 +73,7 @@ fn instructions(config: &ClusterConfig, bundles: &Bundles, occasion: Occasion) -
     line(format!(
         "Clients need two of its files: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token status"
     ));
-    if let Some(warning) = config.warning_of_size() {
+    if let Some(warning) = config.size_warning() {
         line(format!("\nBeware: {warning}."));
     }
     let loopback = config.nodes.iter().filter(|node| node.http.is_loopback());
@@ -93,27 +93,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_instructions_say_what_to_copy_where() {
-        let home = tempfile::tempdir().unwrap();
-        let out = home.path().join("secrets");
-        let text = init(&ClusterConfig::default(), &out, Occasion::Create).unwrap();
-        for word in
+    fn instructions_list_bundles_and_destinations() {
+        let root = tempfile::tempdir().unwrap();
+        let out = root.path().join("secrets");
+        let text = init(&ClusterConfig::default(), &out, BundleAction::Create).unwrap();
+        for expected in
             ["node-1  to the machine of node 1", "--secrets node-3", "operator stays with you", "5 years", "loopback"]
         {
-            assert!(text.contains(word), "{word:?} is missing in {text}");
+            assert!(text.contains(expected), "{expected:?} is missing in {text}");
         }
-        let text = init(&ClusterConfig::default(), &out, Occasion::Renew).unwrap();
+        let text = init(&ClusterConfig::default(), &out, BundleAction::Renew).unwrap();
         assert!(text.contains("new certificates"), "{text}");
 
-        let four =
+        let new_node =
             ConfiguredNode { id: image_cloud_base::id::NodeId(4), http: "10.0.0.4:8001".parse().unwrap(), peer: None };
-        let before = std::fs::read(out.join("node-1/node-1.pem")).unwrap();
-        let text = add(&four, &out).unwrap();
-        for word in ["secrets/node-4", "--listen 10.0.0.4:8001 --secrets node-4 --join", "members add 4 10.0.0.4:8001"]
+        let original_cert = std::fs::read(out.join("node-1/node-1.pem")).unwrap();
+        let text = add(&new_node, &out).unwrap();
+        for expected in
+            ["secrets/node-4", "--listen 10.0.0.4:8001 --secrets node-4 --join", "members add 4 10.0.0.4:8001"]
         {
-            assert!(text.contains(word), "{word:?} is missing in {text}");
+            assert!(text.contains(expected), "{expected:?} is missing in {text}");
         }
-        assert!(image_cloud_base::config::secrets::of_bundle(&out.join("node-4"), four.id).is_ok());
-        assert_eq!(std::fs::read(out.join("node-1/node-1.pem")).unwrap(), before, "the others keep theirs");
+        assert!(image_cloud_base::config::secrets::load_bundle(&out.join("node-4"), new_node.id).is_ok());
+        assert_eq!(std::fs::read(out.join("node-1/node-1.pem")).unwrap(), original_cert, "the others keep theirs");
     }
 }

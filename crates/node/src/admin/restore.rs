@@ -14,32 +14,32 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::config::secrets::{self, CLUSTER_KEY_FILE, KeyBytes, read_cluster_keys};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::id::{ClusterId, KeyId, MemberId, NodeId};
-use image_cloud_base::protocol::backup::{self, BACKUP_LIMIT_BYTES, BackupError};
-use image_cloud_base::protocol::membership::{Place, majority};
-use image_cloud_base::time::{local_date, unix_millis};
+use image_cloud_base::protocol::backup::{self, BackupError, MAX_BACKUP_BYTES};
+use image_cloud_base::protocol::membership::{MemberAddresses, majority};
+use image_cloud_base::time::{format_local, unix_millis};
 use image_cloud_base::units::format;
 
 use super::data_dir::{DataDir, DataDirError};
 use super::error::NodeError;
-use super::restore_error::SoleMemberError;
+use super::restore_error::DisasterRecoveryError;
 use crate::raft::{RaftError, Replica};
 
 /// A validated plan for restarting a cluster as a single node.
 #[derive(Debug)]
-pub struct SoleMember {
+pub struct RecoveryPlan {
     node: NodeId,
     /// The node's advertised addresses.
-    place: Place,
+    addresses: MemberAddresses,
     path: PathBuf,
     cluster: ClusterId,
     replica: Replica,
-    from: Origin,
+    source: RecoverySource,
 }
 
 #[derive(Debug)]
-enum Origin {
+enum RecoverySource {
     Backup {
-        made_unix_ms: u64,
+        created_unix_ms: u64,
         /// Source and destination of the secrets to copy, or `None` if the node already has secrets.
         secrets: Option<(PathBuf, PathBuf)>,
     },
@@ -50,104 +50,115 @@ enum Origin {
 /// Verifies a backup against the cluster's `secrets` without changing anything, and returns a human-readable summary.
 ///
 /// # Errors
-/// Returns the [`SoleMemberError`] that a restore from this file would fail with.
-pub fn rehearse(file: &Path, secrets: &Path) -> Result<String, NodeError> {
-    let refused = |why| SoleMemberError::NoBackup { path: file.to_owned(), why };
-    let bytes = read(file).map_err(|source| SoleMemberError::Unreadable { path: file.to_owned(), source })?;
-    let (description, state) = backup::read(&bytes).map_err(refused)?;
-    let members: BTreeMap<MemberId, Place> =
-        description.members.into_iter().map(|former| (former.member, former.place)).collect();
+/// Returns the [`DisasterRecoveryError`] that a restore from this file would fail with.
+pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
+    let invalid_backup = |why| DisasterRecoveryError::NoBackup { path: file.to_owned(), why };
+    let bytes =
+        read_backup_file(file).map_err(|source| DisasterRecoveryError::Unreadable { path: file.to_owned(), source })?;
+    let (description, state) = backup::read(&bytes).map_err(invalid_backup)?;
+    let members: BTreeMap<MemberId, MemberAddresses> =
+        description.members.into_iter().map(|backup_member| (backup_member.member, backup_member.place)).collect();
     let nodes: Vec<String> = members.keys().map(|member| member.node.to_string()).collect();
-    Replica::read(description.position, members, state).map_err(|_| refused(BackupError::OtherRelease))?;
+    Replica::read(description.position, members, state).map_err(|_| invalid_backup(BackupError::OtherRelease))?;
     check_keys(&description.keys, secrets)?;
     Ok(format!(
         "{} is whole: {}, as of {}, of a cluster of nodes {}.\nThe keys in {} open its pictures.\n",
         file.display(),
-        description.amount.in_words(),
-        local_date(description.made_unix_ms),
+        description.amount.summary(),
+        format_local(description.made_unix_ms),
         nodes.join(", "),
         secrets.display()
     ))
 }
 
-impl SoleMember {
+impl RecoveryPlan {
     /// Plans a restore of node `id`, which must have no data, from a backup. The cluster's `secrets` are copied to the
     /// node if it has none.
-    pub fn of_backup(file: &Path, id: NodeId, config: &ClusterConfig, secrets: &Path) -> Result<SoleMember, NodeError> {
-        let refused = |why| SoleMemberError::NoBackup { path: file.to_owned(), why };
-        let bytes = read(file).map_err(|source| SoleMemberError::Unreadable { path: file.to_owned(), source })?;
-        let (description, state) = backup::read(&bytes).map_err(refused)?;
-        let members = description.members.into_iter().map(|former| (former.member, former.place)).collect();
-        let replica =
-            Replica::read(description.position, members, state).map_err(|_| refused(BackupError::OtherRelease))?;
+    pub fn from_backup(
+        file: &Path,
+        id: NodeId,
+        config: &ClusterConfig,
+        secrets: &Path,
+    ) -> Result<RecoveryPlan, NodeError> {
+        let invalid_backup = |why| DisasterRecoveryError::NoBackup { path: file.to_owned(), why };
+        let bytes = read_backup_file(file)
+            .map_err(|source| DisasterRecoveryError::Unreadable { path: file.to_owned(), source })?;
+        let (description, state) = backup::read(&bytes).map_err(invalid_backup)?;
+        let members =
+            description.members.into_iter().map(|backup_member| (backup_member.member, backup_member.place)).collect();
+        let replica = Replica::read(description.position, members, state)
+            .map_err(|_| invalid_backup(BackupError::OtherRelease))?;
         check_keys(&description.keys, secrets)?;
-        let own = config.secrets_directory();
-        let has_own = own.join(CLUSTER_KEY_FILE).exists();
-        if has_own {
-            check_keys(&description.keys, &own).map_err(|error| match error {
-                NodeError::SoleMember(SoleMemberError::MissingKey { path, key }) => {
-                    SoleMemberError::ForeignSecrets { path, key }.into()
+        let local_secrets = config.secrets_directory();
+        let has_local_secrets = local_secrets.join(CLUSTER_KEY_FILE).exists();
+        if has_local_secrets {
+            check_keys(&description.keys, &local_secrets).map_err(|error| match error {
+                NodeError::SoleMember(DisasterRecoveryError::MissingKey { path, key }) => {
+                    DisasterRecoveryError::ForeignSecrets { path, key }.into()
                 }
                 error => error,
             })?;
         }
         let path = config.node_directory(id);
         if has_data(&path, id)? {
-            return Err(SoleMemberError::HasData { path, id }.into());
+            return Err(DisasterRecoveryError::HasData { path, id }.into());
         }
-        let place = place_of(id, config, &replica.members)?;
-        let secrets = (!has_own).then(|| (secrets.to_owned(), own));
-        let from = Origin::Backup { made_unix_ms: description.made_unix_ms, secrets };
-        Ok(SoleMember { node: id, place, path, cluster: description.cluster, replica, from })
+        let addresses = resolve_addresses(id, config, &replica.members)?;
+        let secrets = (!has_local_secrets).then(|| (secrets.to_owned(), local_secrets));
+        let source = RecoverySource::Backup { created_unix_ms: description.made_unix_ms, secrets };
+        Ok(RecoveryPlan { node: id, addresses, path, cluster: description.cluster, replica, source })
     }
 
     /// Plans a rescue of node `id` from its own disk.
     ///
     /// # Errors
-    /// Returns [`DataDirError::AlreadyRunning`] if the node is running, or [`SoleMemberError`].
-    pub async fn of_disk(id: NodeId, config: &ClusterConfig) -> Result<SoleMember, NodeError> {
+    /// Returns [`DataDirError::AlreadyRunning`] if the node is running, or [`DisasterRecoveryError`].
+    pub async fn from_disk(id: NodeId, config: &ClusterConfig) -> Result<RecoveryPlan, NodeError> {
         let path = config.node_directory(id);
         let Some(directory) = DataDir::open_existing(&path, id)? else {
-            return Err(SoleMemberError::NothingThere { path }.into());
+            return Err(DisasterRecoveryError::NothingThere { path }.into());
         };
         let member = directory.member();
-        let replica = Replica::of_stopped(member, &directory.raft()).await.map_err(|error| match error {
+        let replica = Replica::load_offline(member, &directory.raft()).await.map_err(|error| match error {
             // This error's usual hint assumes that the cluster is still running.
-            RaftError::Corrupt { path, error, .. } => SoleMemberError::Damaged { path, what: error }.into(),
+            RaftError::Corrupt { path, error, .. } => DisasterRecoveryError::Damaged { path, what: error }.into(),
             error => NodeError::Raft(error),
         })?;
-        let Some(cluster) = replica.cluster_id() else { return Err(SoleMemberError::NeverBegun { path }.into()) };
-        let place = place_of(id, config, &replica.members)?;
-        Ok(SoleMember { node: id, place, path, cluster, replica, from: Origin::Disk(directory) })
+        let Some(cluster) = replica.cluster_id() else { return Err(DisasterRecoveryError::NeverBegun { path }.into()) };
+        let addresses = resolve_addresses(id, config, &replica.members)?;
+        Ok(RecoveryPlan { node: id, addresses, path, cluster, replica, source: RecoverySource::Disk(directory) })
     }
 
     /// Checks that the other nodes on this machine neither have newer data nor form a majority.
     ///
     /// # Errors
-    /// Returns [`SoleMemberError`] if a check fails or their directories cannot be listed.
-    pub async fn check_neighbours(&self, config: &ClusterConfig) -> Result<(), NodeError> {
-        let neighbours = self.neighbours(config).await?;
-        match &self.from {
-            Origin::Backup { .. } => self.check_for_backup(neighbours)?,
-            Origin::Disk(own) => self.check_for_disk(own.member(), own.old_copy()?.is_none(), neighbours)?,
+    /// Returns [`DisasterRecoveryError`] if a check fails or their directories cannot be listed.
+    pub async fn check_local_peers(&self, config: &ClusterConfig) -> Result<(), NodeError> {
+        let peers = self.load_local_peers(config).await?;
+        match &self.source {
+            RecoverySource::Backup { .. } => self.check_backup_is_newest(peers)?,
+            RecoverySource::Disk(directory) => {
+                self.check_rescue_is_safe(directory.member(), directory.stale_data()?.is_none(), peers)?
+            }
         }
         Ok(())
     }
 
     /// Loads the state of the cluster's other nodes on this machine, skipping corrupt and stale ones.
-    async fn neighbours(&self, config: &ClusterConfig) -> Result<Vec<(MemberId, Replica)>, NodeError> {
-        let mut neighbours = Vec::new();
-        let unreadable = |source| SoleMemberError::Unreadable { path: config.data.clone(), source };
-        for (id, path) in config.node_directories().map_err(unreadable)?.into_iter().filter(|(id, _)| *id != self.node)
+    async fn load_local_peers(&self, config: &ClusterConfig) -> Result<Vec<(MemberId, Replica)>, NodeError> {
+        let mut peers = Vec::new();
+        let read_error = |source| DisasterRecoveryError::Unreadable { path: config.data.clone(), source };
+        for (id, path) in config.node_directories().map_err(read_error)?.into_iter().filter(|(id, _)| *id != self.node)
         {
             let directory = match DataDir::open_existing(&path, id) {
                 Ok(Some(directory)) => directory,
                 // This member is running. It did not respond to the earlier check, but could at any moment.
                 Err(DataDirError::AlreadyRunning { pid, .. })
-                    if DataDir::member_at(&path, id).is_some_and(|member| self.former().contains_key(&member)) =>
+                    if DataDir::member_at(&path, id)
+                        .is_some_and(|member| self.former_members().contains_key(&member)) =>
                 {
                     let nodes = format!("node {id} runs here as process {pid}");
-                    return Err(SoleMemberError::Lives { nodes }.into());
+                    return Err(DisasterRecoveryError::Lives { nodes }.into());
                 }
                 // Data in a newer format may also be more recent.
                 Err(error @ DataDirError::FormatTooNew { .. }) => return Err(error.into()),
@@ -155,52 +166,53 @@ impl SoleMember {
                 _ => continue,
             };
             if let (Ok(None), Ok(replica)) =
-                (directory.old_copy(), Replica::of_stopped(directory.member(), &directory.raft()).await)
+                (directory.stale_data(), Replica::load_offline(directory.member(), &directory.raft()).await)
                 && replica.cluster_id() == Some(self.cluster)
             {
-                neighbours.push((directory.member(), replica));
+                peers.push((directory.member(), replica));
             }
         }
-        Ok(neighbours)
+        Ok(peers)
     }
 
     /// Rejects the backup if a local node's data is at least as recent.
-    fn check_for_backup(&self, mut neighbours: Vec<(MemberId, Replica)>) -> Result<(), SoleMemberError> {
+    fn check_backup_is_newest(&self, mut peers: Vec<(MemberId, Replica)>) -> Result<(), DisasterRecoveryError> {
         // Log positions are comparable only for members known to the backup. Any other member's log may have diverged,
         // so treat it as newer.
         let is_known = |member: &MemberId| {
-            self.former().contains_key(member) || self.replica.state().removed().any(|gone| gone == *member)
+            self.former_members().contains_key(member)
+                || self.replica.state().removed().any(|removed| removed == *member)
         };
-        neighbours.retain(|(member, replica)| !is_known(member) || replica.position >= self.replica.position);
-        match neighbours.is_empty() {
+        peers.retain(|(member, replica)| !is_known(member) || replica.position >= self.replica.position);
+        match peers.is_empty() {
             true => Ok(()),
-            false => Err(SoleMemberError::NewerThanBackup { nodes: nodes_of(&neighbours) }),
+            false => Err(DisasterRecoveryError::NewerThanBackup { nodes: format_node_ids(&peers) }),
         }
     }
 
-    /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_whole` is false if
+    /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_current` is false if
     /// this node's data is stale.
-    fn check_for_disk(
+    fn check_rescue_is_safe(
         &self,
-        me: MemberId,
-        is_whole: bool,
-        mut neighbours: Vec<(MemberId, Replica)>,
-    ) -> Result<(), SoleMemberError> {
+        local_member: MemberId,
+        is_current: bool,
+        mut peers: Vec<(MemberId, Replica)>,
+    ) -> Result<(), DisasterRecoveryError> {
         let (id, voters) = (self.node, &self.replica.voters);
-        let has_removed = |replica: &Replica| replica.state().removed().any(|gone| gone == me);
-        if let Some((heir, _)) = neighbours.iter().find(|(_, replica)| has_removed(replica)) {
-            return Err(SoleMemberError::WentOn { heir: heir.node, id });
+        let has_removed = |replica: &Replica| replica.state().removed().any(|removed| removed == local_member);
+        if let Some((successor, _)) = peers.iter().find(|(_, replica)| has_removed(replica)) {
+            return Err(DisasterRecoveryError::WentOn { heir: successor.node, id });
         }
-        if *voters == BTreeSet::from([me]) {
-            return Err(SoleMemberError::IsAlone { id });
+        if *voters == BTreeSet::from([local_member]) {
+            return Err(DisasterRecoveryError::IsAlone { id });
         }
-        neighbours.retain(|(member, _)| voters.contains(member));
-        if neighbours.len() + usize::from(is_whole && voters.contains(&me)) >= majority(voters.len()) {
-            return Err(SoleMemberError::MajorityIsHere { nodes: nodes_of(&neighbours), id });
+        peers.retain(|(member, _)| voters.contains(member));
+        if peers.len() + usize::from(is_current && voters.contains(&local_member)) >= majority(voters.len()) {
+            return Err(DisasterRecoveryError::MajorityIsHere { nodes: format_node_ids(&peers), id });
         }
-        match neighbours.iter().max_by_key(|(_, replica)| replica.position) {
+        match peers.iter().max_by_key(|(_, replica)| replica.position) {
             Some((member, Replica { position, .. })) if *position > self.replica.position => {
-                Err(SoleMemberError::NewerHere { newer: member.node, position: *position, id })
+                Err(DisasterRecoveryError::NewerHere { newer: member.node, position: *position, id })
             }
             _ => Ok(()),
         }
@@ -211,7 +223,7 @@ impl SoleMember {
     }
 
     /// Returns the cluster's previous members and their addresses.
-    pub fn former(&self) -> &BTreeMap<MemberId, Place> {
+    pub fn former_members(&self) -> &BTreeMap<MemberId, MemberAddresses> {
         &self.replica.members
     }
 
@@ -219,20 +231,22 @@ impl SoleMember {
     ///
     /// # Errors
     /// Fails if a file cannot be read.
-    pub fn in_words(&self) -> Result<String, NodeError> {
+    pub fn describe(&self) -> Result<String, NodeError> {
         let Replica { position, .. } = self.replica;
         let (node, ledger) = (self.node, self.replica.ledger());
-        let (cluster, has) = (&self.cluster.to_string()[..12], ledger.amount().in_words());
-        let what = match &self.from {
-            Origin::Backup { made_unix_ms, .. } => format!("as it was on {}", local_date(*made_unix_ms)),
-            Origin::Disk(directory) => {
-                let of_old_copy =
-                    if directory.old_copy()?.is_some() { ", an older copy of the node's data" } else { "" };
-                let (path, date) = (self.path.display(), local_date(ledger.date().0));
-                format!("with the data in {path}{of_old_copy}, whose log ends at {position} on {date}")
+        let (cluster, contents) = (&self.cluster.to_string()[..12], ledger.record_counts().summary());
+        let origin = match &self.source {
+            RecoverySource::Backup { created_unix_ms, .. } => {
+                format!("as it was on {}", format_local(*created_unix_ms))
+            }
+            RecoverySource::Disk(directory) => {
+                let stale_note =
+                    if directory.stale_data()?.is_some() { ", an older copy of the node's data" } else { "" };
+                let (path, date) = (self.path.display(), format_local(ledger.date().0));
+                format!("with the data in {path}{stale_note}, whose log ends at {position} on {date}")
             }
         };
-        Ok(format!("cluster {cluster} goes on with node {node} alone, {what}: {has}"))
+        Ok(format!("cluster {cluster} goes on with node {node} alone, {origin}: {contents}"))
     }
 
     /// Creates the data directory from which the node starts as the only member. An existing directory is preserved
@@ -240,52 +254,52 @@ impl SoleMember {
     ///
     /// # Errors
     /// Returns [`DataDirError`] or [`RaftError`], leaving any existing directory unchanged.
-    pub async fn begin(self) -> Result<Option<PathBuf>, NodeError> {
-        if let Origin::Backup { secrets: Some((copy, place)), .. } = &self.from {
-            secrets::restore_copy(copy, place)?;
+    pub async fn execute(self) -> Result<Option<PathBuf>, NodeError> {
+        if let RecoverySource::Backup { secrets: Some((backup_secrets, destination)), .. } = &self.source {
+            secrets::restore_backup(backup_secrets, destination)?;
         }
-        let name = match &self.from {
-            Origin::Backup { .. } => "new".to_owned(),
+        let extension = match &self.source {
+            RecoverySource::Backup { .. } => "new".to_owned(),
             // After the swap below, the old directory has this name.
-            Origin::Disk(old) => format!("old-{}", old.member().incarnation),
+            RecoverySource::Disk(old) => format!("old-{}", old.member().incarnation),
         };
-        let directory = DataDir::create_beside(&self.path, &name, self.node)?;
-        let place = Place { since_unix_ms: Some(unix_millis()), ..self.place };
-        directory.note_level(self.replica.state().level())?;
-        self.replica.leave_to(directory.member(), place, &directory.raft()).await?;
-        match &self.from {
-            Origin::Backup { .. } => directory.rename(&self.path).map(|()| None),
-            Origin::Disk(old) => directory.swap_names(old).map(|()| Some(directory.path().to_owned())),
+        let directory = DataDir::create_beside(&self.path, &extension, self.node)?;
+        let addresses = MemberAddresses { since_unix_ms: Some(unix_millis()), ..self.addresses };
+        directory.set_cluster_version(self.replica.state().cluster_version())?;
+        self.replica.restore_as_sole_member(directory.member(), addresses, &directory.raft()).await?;
+        match &self.source {
+            RecoverySource::Backup { .. } => directory.rename(&self.path).map(|()| None),
+            RecoverySource::Disk(old) => directory.swap_names(old).map(|()| Some(directory.path().to_owned())),
         }
         .map_err(NodeError::from)
     }
 }
 
-fn nodes_of(neighbours: &[(MemberId, Replica)]) -> String {
-    let nodes: Vec<NodeId> = neighbours.iter().map(|(member, _)| member.node).collect();
-    format::listed(nodes)
+fn format_node_ids(peers: &[(MemberId, Replica)]) -> String {
+    let nodes: Vec<NodeId> = peers.iter().map(|(member, _)| member.node).collect();
+    format::format_list(nodes)
 }
 
 /// Reads a backup from a file, or from stdin if the path is `-`. Stops reading past the maximum backup size.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_backup_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let input: Box<dyn Read> = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    input.take(BACKUP_LIMIT_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    input.take(MAX_BACKUP_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Checks that the secrets contain every required key. Keys retired since the backup are accepted, because the secrets
 /// still list their IDs.
-fn check_keys(needed: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
+fn check_keys(required: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
     let file = secrets.join(CLUSTER_KEY_FILE);
     let mut known = BTreeSet::new();
     if file.exists() {
         let keys = read_cluster_keys(&file)?;
         known.extend(keys.old.iter().chain([&keys.current]).map(KeyBytes::id).chain(keys.retired));
     }
-    match needed.iter().find(|key| !known.contains(key)) {
+    match required.iter().find(|key| !known.contains(key)) {
         None => Ok(()),
-        Some(key) => Err(SoleMemberError::MissingKey { path: secrets.to_owned(), key: *key }.into()),
+        Some(key) => Err(DisasterRecoveryError::MissingKey { path: secrets.to_owned(), key: *key }.into()),
     }
 }
 
@@ -297,14 +311,18 @@ fn has_data(path: &Path, id: NodeId) -> Result<bool, DataDirError> {
 
 /// Returns the node's advertised addresses: the configured ones, falling back to its previous ones. The previous
 /// addresses take precedence if the configuration does not list any nodes.
-fn place_of(id: NodeId, config: &ClusterConfig, members: &BTreeMap<MemberId, Place>) -> Result<Place, NodeError> {
-    let configured = config.node(id).map(ConfiguredNode::place);
-    let before = members.iter().find(|(member, _)| member.node == id).map(|(_, place)| place.clone());
-    match (configured, before) {
-        (_, Some(place)) if !config.names_nodes() => Ok(place),
-        (Ok(place), _) if !place.http.is_unspecified() => Ok(place),
-        (_, Some(place)) => Ok(place),
-        (Ok(place), None) => Err(NodeError::FoundNowhere { address: place.http }),
+fn resolve_addresses(
+    id: NodeId,
+    config: &ClusterConfig,
+    members: &BTreeMap<MemberId, MemberAddresses>,
+) -> Result<MemberAddresses, NodeError> {
+    let configured = config.node(id).map(ConfiguredNode::addresses);
+    let previous = members.iter().find(|(member, _)| member.node == id).map(|(_, addresses)| addresses.clone());
+    match (configured, previous) {
+        (_, Some(addresses)) if !config.has_explicit_nodes() => Ok(addresses),
+        (Ok(addresses), _) if !addresses.http.is_unspecified() => Ok(addresses),
+        (_, Some(addresses)) => Ok(addresses),
+        (Ok(addresses), None) => Err(NodeError::FoundNowhere { address: addresses.http }),
         (Err(error), None) => Err(NodeError::Config(error)),
     }
 }

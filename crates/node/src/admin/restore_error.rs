@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// A restore or rescue that was rejected without changing anything.
 #[derive(Debug, Error)]
-pub enum SoleMemberError {
+pub enum DisasterRecoveryError {
     #[error("cannot read {path}: {source}; name a backup that `client backup` has made")]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} cannot be restored: {why}")]
@@ -64,23 +64,26 @@ pub enum SoleMemberError {
     NotConfirmed(String),
 }
 
-impl SoleMemberError {
+impl DisasterRecoveryError {
     /// Returns whether the error is caused by invalid usage rather than by the state of the machines.
     pub const fn is_usage(&self) -> bool {
-        let is_state = matches!(
+        let is_cluster_state_error = matches!(
             self,
-            SoleMemberError::Lives { .. }
-                | SoleMemberError::NewerThanBackup { .. }
-                | SoleMemberError::WentOn { .. }
-                | SoleMemberError::MajorityIsHere { .. }
-                | SoleMemberError::IsAlone { .. }
-                | SoleMemberError::NewerHere { .. }
+            DisasterRecoveryError::Lives { .. }
+                | DisasterRecoveryError::NewerThanBackup { .. }
+                | DisasterRecoveryError::WentOn { .. }
+                | DisasterRecoveryError::MajorityIsHere { .. }
+                | DisasterRecoveryError::IsAlone { .. }
+                | DisasterRecoveryError::NewerHere { .. }
         );
-        !self.is_damage() && !is_state
+        !self.is_corruption() && !is_cluster_state_error
     }
 
     /// Returns whether the backup or disk is corrupt.
-    pub const fn is_damage(&self) -> bool {
-        matches!(self, SoleMemberError::NoBackup { why: BackupError::Damaged, .. } | SoleMemberError::Damaged { .. })
+    pub const fn is_corruption(&self) -> bool {
+        matches!(
+            self,
+            DisasterRecoveryError::NoBackup { why: BackupError::Damaged, .. } | DisasterRecoveryError::Damaged { .. }
+        )
     }
 }

@@ -8,12 +8,12 @@ use crate::admin::NodeError;
 pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Option<String>, NodeError> {
     let addresses =
         [(node.http.clone(), "nodes.http", "--listen"), (node.peer_address(), "nodes.peer", "--peer-listen")];
-    let outward = addresses.into_iter().find(|(address, ..)| !address.is_loopback());
-    if let (Some((address, key, flag)), None) = (outward, &config.secrets) {
+    let non_loopback = addresses.into_iter().find(|(address, ..)| !address.is_loopback());
+    if let (Some((address, key, flag)), None) = (non_loopback, &config.secrets) {
         return Err(NodeError::NotLoopback { address, key, flag });
     }
-    let in_clear = config.http.tls == HttpTls::Never;
-    Ok(in_clear.then(|| {
+    let is_plaintext = config.http.tls == HttpTls::Never;
+    Ok(is_plaintext.then(|| {
         let http = &node.http;
         format!(
             "HTTP on {http} is not encrypted (--insecure-http, or http.tls = \"never\"): only a proxy with TLS on this machine may \
@@ -28,32 +28,39 @@ mod tests {
 
     use super::*;
 
-    fn checked(http: &str, peer: &str, bundle: bool, tls: HttpTls) -> Result<Option<String>, NodeError> {
+    fn check_addresses(http: &str, peer: &str, has_bundle: bool, tls: HttpTls) -> Result<Option<String>, NodeError> {
         let node = ConfiguredNode { id: NodeId(1), http: http.parse().unwrap(), peer: Some(peer.parse().unwrap()) };
-        let mut config = ClusterConfig { secrets: bundle.then(|| "secrets/node-1".into()), ..ClusterConfig::default() };
+        let mut config =
+            ClusterConfig { secrets: has_bundle.then(|| "secrets/node-1".into()), ..ClusterConfig::default() };
         config.http.tls = tls;
         check(&config, &node)
     }
 
     #[test]
-    fn off_loopback_needs_a_bundle_for_either_port() {
-        let (here, there) = ("127.0.0.1:8001", "10.0.0.1:9001");
-        let named = "node-1.example:8001";
-        for (http, peer) in [(there, here), (here, there), ("0.0.0.0:1", here), (here, "[::]:1"), (named, here)] {
-            let error = checked(http, peer, false, HttpTls::Auto).unwrap_err().to_string();
+    fn non_loopback_address_requires_bundle() {
+        let (loopback, remote) = ("127.0.0.1:8001", "10.0.0.1:9001");
+        let hostname = "node-1.example:8001";
+        for (http, peer) in [
+            (remote, loopback),
+            (loopback, remote),
+            ("0.0.0.0:1", loopback),
+            (loopback, "[::]:1"),
+            (hostname, loopback),
+        ] {
+            let error = check_addresses(http, peer, false, HttpTls::Auto).unwrap_err().to_string();
             assert!(error.contains("cloud-node init") && error.contains("--secrets"), "{error}");
-            assert_eq!(checked(http, peer, true, HttpTls::Auto).unwrap(), None);
+            assert_eq!(check_addresses(http, peer, true, HttpTls::Auto).unwrap(), None);
         }
         for peer in ["[::1]:9001", "localhost:9001"] {
-            assert_eq!(checked(here, peer, false, HttpTls::Auto).unwrap(), None);
+            assert_eq!(check_addresses(loopback, peer, false, HttpTls::Auto).unwrap(), None);
         }
     }
 
     #[test]
-    fn http_in_clear_needs_a_bundle_off_loopback_too_and_always_warns() {
-        assert!(checked("10.0.0.1:8001", "10.0.0.1:9001", false, HttpTls::Never).is_err());
+    fn plaintext_http_warns_and_requires_bundle_off_loopback() {
+        assert!(check_addresses("10.0.0.1:8001", "10.0.0.1:9001", false, HttpTls::Never).is_err());
         for http in ["10.0.0.1:8001", "127.0.0.1:8001"] {
-            let warning = checked(http, "127.0.0.1:9001", true, HttpTls::Never).unwrap().unwrap();
+            let warning = check_addresses(http, "127.0.0.1:9001", true, HttpTls::Never).unwrap().unwrap();
             assert!(warning.contains(http) && warning.contains("not encrypted"), "{warning}");
         }
     }

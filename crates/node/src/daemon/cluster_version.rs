@@ -7,20 +7,20 @@ use crate::admin::data_dir::DataDir;
 use crate::raft::RaftNode;
 
 /// Delay before retrying a failed write.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Persists the cluster version whenever it increases, until Raft stops.
-pub async fn record_level(directory: Arc<DataDir>, raft: RaftNode) {
+pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
     let mut views = raft.views();
     loop {
-        let level = raft.level();
-        if level > directory.level() {
-            log::info!("node {}: the cluster works like {level} from now on", directory.member().node);
+        let version = raft.cluster_version();
+        if version > directory.cluster_version() {
+            log::info!("node {}: the cluster works like {version} from now on", directory.member().node);
             let directory = directory.clone();
-            let written = tokio::task::spawn_blocking(move || directory.note_level(level)).await;
-            if let Ok(Err(error)) = written {
+            let result = tokio::task::spawn_blocking(move || directory.set_cluster_version(version)).await;
+            if let Ok(Err(error)) = result {
                 log::error!("{error}");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         }

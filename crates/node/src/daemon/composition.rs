@@ -9,7 +9,7 @@ use actix::Actor;
 use futures::FutureExt;
 use futures::future::join_all;
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::signals::StopSignals;
+use image_cloud_base::signals::ShutdownListener;
 use image_cloud_base::time;
 use image_cloud_core::{admission, failure_injection};
 use parking_lot::Mutex;
@@ -18,124 +18,128 @@ use rand::rngs::SmallRng;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
-use super::housekeeping::{self, Upkeep};
+use super::housekeeping::{self, CertificateReloader};
 use super::inbound::InboundHandler;
 use super::network::Network;
 use super::options::NodeOptions;
 use super::settings::{
     MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
 };
-use super::shutdown::{self, Parent, told_to_stop};
+use super::shutdown::{self, ParentProcess, wait_for_exit_request};
 use super::{
     address_changes, cluster_version, data_loss, heartbeats, presence, raft_status_log, share_link_listener, standby,
 };
-use crate::actor::node_core::{self, CoreInput, Cores};
-use crate::actor::{NodeActor, Parts};
+use crate::actor::node_core::{self, CoreInput, NodeCore};
+use crate::actor::{NodeActor, NodeComponents};
 use crate::admin::NodeError;
 use crate::admin::data_dir::DataDir;
-use crate::http::{self, Door, Standby};
-use crate::jobs::{Desk, Tools, start_workers};
+use crate::http::{self, HttpListener, StandbyState};
+use crate::jobs::{JobQueue, WorkerContext, start_workers};
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
-    HELD_REQUEST_PERMITS, KeptPictures, KeptStore, LedgerAccess, Limits, MembershipService, Node, RightsDesk,
+    BlobService, BlobStore, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node, RequestLimits, RightsService,
 };
-use crate::state::Shared;
-use crate::state::quorum::NO_QUORUM_AFTER;
-use crate::transport::listener::{self, ListenerSettings};
-use crate::transport::{NodeTls, OwnStatus};
+use crate::state::SharedState;
+use crate::state::quorum::NO_QUORUM_TIMEOUT;
+use crate::transport::listener::{self, ListenerConfig};
+use crate::transport::{MembershipStatus, NodeTls};
 
 /// Process state that outlives standby periods.
-pub struct Process {
+pub struct ProcessContext {
     pub options: NodeOptions,
     /// The data directory, locked by this process.
     pub directory: Arc<DataDir>,
     /// The parent process. This process exits when the parent does.
-    pub parent: Option<Parent>,
+    pub parent: Option<ParentProcess>,
 }
 
 /// The node's HTTP and peer listeners, with their access settings.
-pub struct Ports {
+pub struct Listeners {
     /// Listener for the client API.
     pub http_socket: TcpListener,
     pub http: http::ServerSettings,
     /// Listeners on the LAN. Empty without `--home`.
-    pub home: Vec<Door>,
+    pub lan: Vec<HttpListener>,
     /// Listener for peer connections.
     pub peer_socket: TcpListener,
     pub tls: NodeTls,
     /// Reloads certificates while the node runs.
-    pub upkeep: Upkeep,
+    pub reloader: CertificateReloader,
 }
 
 /// The next state of the process after the node has stopped.
-pub enum Ending {
+pub enum RunOutcome {
     /// The process exits.
     Stopped,
     /// The node enters standby and keeps serving HTTP on this listener.
-    StandsBy(Arc<Standby>, TcpListener),
+    Standby(Arc<StandbyState>, TcpListener),
 }
 
 /// The reason for stopping an active node.
-enum Reason {
+enum StopReason {
     /// This incarnation of the node was removed from the cluster.
     Removed,
     /// The process must exit, for the given reason.
-    ProcessEnds(&'static str),
+    ProcessExit(&'static str),
     /// The node received a shutdown command.
-    ShutDown,
+    ShutdownCommand,
 }
 
 /// Runs the node as a cluster member until it stops or enters standby.
 ///
 /// # Errors
 /// Fails on a startup error or a disk fault, or with [`NodeError::Removed`] if the node is removed from the cluster.
-pub async fn take_part(process: Process, tools: Arc<Tools>, ports: Ports) -> Result<Ending, NodeError> {
+pub async fn run_member(
+    process: ProcessContext,
+    worker_context: Arc<WorkerContext>,
+    sockets: Listeners,
+) -> Result<RunOutcome, NodeError> {
     // Subscribe to signals first. After standby the handler is still installed, so a signal without a subscriber would
     // be lost.
-    let mut signals = StopSignals::listen().map_err(NodeError::system)?;
-    let Ports { http_socket, http, home, peer_socket, tls, upkeep } = ports;
-    let same_socket = http_socket.try_clone().map_err(NodeError::system)?;
-    log_start(&process, &http_socket, &http, &home)?;
+    let mut signals = ShutdownListener::listen().map_err(NodeError::system)?;
+    let Listeners { http_socket, http, lan, peer_socket, tls, reloader } = sockets;
+    let standby_socket = http_socket.try_clone().map_err(NodeError::system)?;
+    log_start(&process, &http_socket, &http, &lan)?;
 
     let network = Network::open(&process.options, &process.directory, &tls).await?;
-    let node = Arc::new(start_node(&process, &network, tools, &http_socket)?);
+    let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
     let mut tasks = start_tasks(&process, &network, &node, peer_socket, tls)?;
-    tasks.push(tokio::spawn(housekeeping::watch(
+    tasks.push(tokio::spawn(housekeeping::run_housekeeping(
         process.options.clone(),
         process.directory.clone(),
         node.clone(),
-        upkeep,
+        reloader,
     )));
-    let doors = iter::once(Door { listener: http_socket, settings: http }).chain(home).collect();
-    let mut servers = http::serve(doors, node.clone(), http_threads()).map_err(NodeError::system)?;
+    let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
+    let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
     servers.extend(share_link_listener::serve(&node)?);
 
-    let ending = tokio::select! {
-        ending = run_until_told(&process, &node, &mut signals, same_socket) => ending,
-        fault = fault_of(&network.raft) => Err(fault.into()),
+    let outcome = tokio::select! {
+        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket) => outcome,
+        fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
     };
     // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
     tasks.iter().for_each(JoinHandle::abort);
     join_all(servers.into_iter().map(http::Server::stop)).await;
     network.raft.shutdown().await;
     if signals.next().now_or_never().is_some() {
-        return ending.map(|_| Ending::Stopped);
+        return outcome.map(|_| RunOutcome::Stopped);
     }
-    ending
+    outcome
 }
 
 fn log_start(
-    process: &Process,
+    process: &ProcessContext,
     http_socket: &TcpListener,
     http: &http::ServerSettings,
-    home: &[Door],
+    lan: &[HttpListener],
 ) -> Result<(), NodeError> {
     let NodeOptions { id, seed, .. } = &process.options;
     let address = http_socket.local_addr().map_err(NodeError::system)?;
     let scheme = if http.tls.is_some() { "https" } else { "http" };
     log::info!("node {id}: {scheme}://{address}, incarnation {}, seed {seed}", process.directory.member().incarnation);
-    for door in home {
-        let address = door.listener.local_addr().map_err(NodeError::system)?;
+    for lan_listener in lan {
+        let address = lan_listener.listener.local_addr().map_err(NodeError::system)?;
         log::info!("node {id}: https://{address} for the home network");
     }
     Ok(())
@@ -143,51 +147,51 @@ fn log_start(
 
 /// Starts the actor and builds the node's services.
 fn start_node(
-    process: &Process,
+    process: &ProcessContext,
     network: &Network,
-    tools: Arc<Tools>,
+    worker_context: Arc<WorkerContext>,
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
     let NodeOptions { id, config, seed, place, .. } = &process.options;
-    let Network { configured, gate, faults, links, raft, .. } = network;
+    let Network { configured, gate, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
-    let shared = Arc::new(Shared::new(member, address, place.clone()));
+    let shared = Arc::new(SharedState::new(member, address, place.clone()));
     let workers = worker_count(config);
-    let desk = desk(config, workers, &tools);
-    let cores = node_core::Settings {
+    let job_queue = build_job_queue(config, workers, &worker_context);
+    let core_settings = node_core::CoreSettings {
         election: election_settings(&process.options, member),
         liveness: liveness_settings(config, *id),
         recovery: recovery_settings(config, *id),
         failures: failure_settings(config),
         configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
     };
-    let parts = Parts {
+    let dependencies = NodeComponents {
         shared: shared.clone(),
-        tools: tools.clone(),
-        desk: desk.clone(),
-        links: links.clone(),
+        tools: worker_context.clone(),
+        desk: job_queue.clone(),
+        links: peers.clone(),
         gate: gate.clone(),
         raft: raft.as_ref().clone(),
         workers,
         tick: Duration::from_millis(config.election.tick_ms),
-        cores: Cores::new(time::now(), *seed, cores),
+        cores: NodeCore::new(time::now(), *seed, core_settings),
     };
-    let actor = NodeActor::new(parts).start();
+    let actor = NodeActor::new(dependencies).start();
 
-    let ledger = LedgerAccess {
+    let ledger = LedgerService {
         raft: raft.as_ref().clone(),
         shared: shared.clone(),
         rules: Arc::new(config.http.clone()),
         kept: Arc::new(Semaphore::new(HELD_REQUEST_PERMITS)),
         first_nodes: configured.iter().map(|node| node.id).collect(),
-        lost_after: NO_QUORUM_AFTER.max(Duration::from_millis(config.election.suspicion_ms)),
+        lost_after: NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms)),
     };
-    let kept = Arc::new(KeptPictures::new(
-        KeptStore { directory: config.kept_directory(), reserved: config.limits.kept_free_mib * MIB },
-        links.clone(),
+    let blobs = Arc::new(BlobService::new(
+        BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
+        peers.clone(),
         ledger.clone(),
-        tools.keys.clone(),
+        worker_context.keys.clone(),
         config.limits.sealed_mib * MIB + MIB,
         config.limits.kept_user_mib * MIB,
     ));
@@ -195,22 +199,22 @@ fn start_node(
         membership: MembershipService {
             node: actor.clone(),
             ledger: ledger.clone(),
-            links: links.clone(),
+            links: peers.clone(),
             changing: Arc::default(),
         },
         actor,
-        desk,
+        desk: job_queue,
         shared,
         faults: faults.clone(),
-        limits: Limits {
+        limits: RequestLimits {
             original_bytes: config.limits.original_mib * MIB,
             upload_time: Duration::from_secs_f64(config.http.upload_s),
             key_bytes: config.limits.key_bytes as usize,
             value_bytes: (config.limits.value_kib as usize) << 10,
         },
-        rights: RightsDesk { ledger: ledger.clone(), tools, kept: kept.clone() },
-        kept,
-        link_place: share_link_listener::place(config, address.port()),
+        rights: RightsService { ledger: ledger.clone(), tools: worker_context, kept: blobs.clone() },
+        kept: blobs,
+        link_place: share_link_listener::base_url(config, address.port()),
         ledger,
         random: Mutex::new(SmallRng::seed_from_u64(seed.wrapping_add(2) ^ member.incarnation.0)),
         stand_by: Arc::new(Notify::new()),
@@ -219,21 +223,21 @@ fn start_node(
 
 /// Spawns the background tasks, such as the peer listener and the heartbeat sender.
 fn start_tasks(
-    process: &Process,
+    process: &ProcessContext,
     network: &Network,
     node: &Arc<Node>,
     peer_socket: TcpListener,
     tls: NodeTls,
 ) -> Result<Vec<JoinHandle<()>>, NodeError> {
     let NodeOptions { config, place, .. } = &process.options;
-    let Network { configured, gate, faults, links, logs, raft } = network;
-    let me = process.directory.member();
-    let listener_settings = ListenerSettings {
-        me,
+    let Network { configured, gate, faults, peers, raft_logs: logs, raft } = network;
+    let local_member = process.directory.member();
+    let listener_settings = ListenerConfig {
+        me: local_member,
         place: place.clone(),
         nodes: configured.iter().map(|node| node.id).collect(),
         membership: raft.memberships(),
-        own_status: links.own_status(),
+        own_status: peers.membership_status(),
         logs: logs.clone(),
         connections: 256,
         greeting_timeout: Duration::from_secs(1),
@@ -241,63 +245,67 @@ fn start_tasks(
     };
     peer_socket.set_nonblocking(true).map_err(NodeError::system)?;
     let peer_socket = tokio::net::TcpListener::from_std(peer_socket).map_err(NodeError::system)?;
-    let entrance = Arc::new(InboundHandler(node.clone()));
-    let beat = Duration::from_millis(config.election.heartbeat_ms);
+    let handler = Arc::new(InboundHandler(node.clone()));
+    let heartbeat_interval = Duration::from_millis(config.election.heartbeat_ms);
     Ok(vec![
-        tokio::spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), entrance)),
-        tokio::spawn(heartbeats::send(node.clone(), beat, worker_count(config))),
-        tokio::spawn(raft_status_log::tell(me, raft.as_ref().clone())),
-        tokio::spawn(presence::tell(node.clone())),
-        tokio::spawn(cluster_version::record_level(process.directory.clone(), raft.as_ref().clone())),
-        tokio::spawn(address_changes::follow(node.membership.clone())),
+        tokio::spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler)),
+        tokio::spawn(heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config))),
+        tokio::spawn(raft_status_log::log_progress(local_member, raft.as_ref().clone())),
+        tokio::spawn(presence::report_presence(node.clone())),
+        tokio::spawn(cluster_version::persist_cluster_version(process.directory.clone(), raft.as_ref().clone())),
+        tokio::spawn(address_changes::track_address_changes(node.membership.clone())),
         tokio::spawn({
             let node = node.clone();
-            async move { node.kept.follow_ledger().await }
+            async move { node.kept.run_resync_loop().await }
         }),
         tokio::spawn({
             let node = node.clone();
-            async move { node.kept.follow_keys().await }
+            async move { node.kept.run_key_sync_loop().await }
         }),
     ])
 }
 
 /// Waits for a stop condition, then shuts down gracefully.
-async fn run_until_told(
-    process: &Process,
+async fn run_until_stopped(
+    process: &ProcessContext,
     node: &Node,
-    signals: &mut StopSignals,
-    same_socket: TcpListener,
-) -> Result<Ending, NodeError> {
-    let Process { options: NodeOptions { id, config, .. }, directory, parent } = process;
-    let end_failure = async || {
+    signals: &mut ShutdownListener,
+    standby_socket: TcpListener,
+) -> Result<RunOutcome, NodeError> {
+    let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent } = process;
+    let end_simulated_failure = async || {
         // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(CoreInput::Failure(failure_injection::Input::End)).await;
     };
     let reason = tokio::select! {
-        never = data_loss::stop_if_old_copy(directory, node) => match never {},
-        never = data_loss::watch_majority(node) => match never {},
-        () = was_removed(node) => Reason::Removed,
-        why = told_to_stop(signals, parent.as_ref(), end_failure) => Reason::ProcessEnds(why),
-        () = node.stand_by.notified() => Reason::ShutDown,
+        never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
+        never = data_loss::monitor_quorum_loss(node) => match never {},
+        () = wait_for_removal(node) => StopReason::Removed,
+        description = wait_for_exit_request(signals, parent.as_ref(), end_simulated_failure) => StopReason::ProcessExit(description),
+        () = node.stand_by.notified() => StopReason::ShutdownCommand,
     };
-    let why = match reason {
-        Reason::Removed => "removed from the cluster with this data directory",
-        Reason::ProcessEnds(why) => why,
-        Reason::ShutDown => "shut down by command",
+    let description = match reason {
+        StopReason::Removed => "removed from the cluster with this data directory",
+        StopReason::ProcessExit(description) => description,
+        StopReason::ShutdownCommand => "shut down by command",
     };
-    log::info!("node {id}: {why}, stopping");
-    let (finish, drain) = (Duration::from_secs_f64(config.jobs.finish_s), Duration::from_secs_f64(config.http.drain_s));
-    let is_told = matches!(reason, Reason::ProcessEnds(_));
-    let ends = shutdown::leave(node, why, (finish, drain), signals, is_told).await;
+    log::info!("node {id}: {description}, stopping");
+    let (finish_timeout, drain_timeout) =
+        (Duration::from_secs_f64(config.jobs.finish_s), Duration::from_secs_f64(config.http.drain_s));
+    let is_exiting = matches!(reason, StopReason::ProcessExit(_));
+    let should_exit =
+        shutdown::shut_down(node, description, (finish_timeout, drain_timeout), signals, is_exiting).await;
     match reason {
-        Reason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
-        Reason::ShutDown if !ends => Ok(Ending::StandsBy(standby::standby_status(node).await?, same_socket)),
-        _ => Ok(Ending::Stopped),
+        StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
+        StopReason::ShutdownCommand if !should_exit => {
+            Ok(RunOutcome::Standby(standby::standby_status(node).await?, standby_socket))
+        }
+        _ => Ok(RunOutcome::Stopped),
     }
 }
 
 /// Resolves when Raft stops with a fatal error, such as a failed fsync.
-async fn fault_of(raft: &RaftNode) -> RaftError {
+async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
     let mut fault = raft.fault();
     match fault.wait_for(Option::is_some).await {
         Ok(fault) => fault.clone().expect("the wait ends when there is one"),
@@ -306,19 +314,21 @@ async fn fault_of(raft: &RaftNode) -> RaftError {
 }
 
 /// Resolves when the local log or a peer reports that this incarnation was removed from the cluster.
-async fn was_removed(node: &Node) {
-    let me = node.shared.member;
-    let (mut own_status, mut memberships) = (node.membership.links.own_status(), node.ledger.raft.memberships());
-    let told = own_status.wait_for(|status| *status == OwnStatus::Removed);
-    let seen = memberships.wait_for(|membership| membership.removed.contains(&me));
+async fn wait_for_removal(node: &Node) {
+    let local_member = node.shared.member;
+    let (mut local_status, mut memberships) =
+        (node.membership.links.membership_status(), node.ledger.raft.memberships());
+    let reported_by_peer = local_status.wait_for(|status| *status == MembershipStatus::Removed);
+    let applied_locally = memberships.wait_for(|membership| membership.removed.contains(&local_member));
     // Both futures fail only if the peer pool and Raft have stopped, which is handled elsewhere.
-    let is_removed = tokio::select! { Ok(_) = told => true, Ok(_) = seen => true, else => false };
+    let is_removed =
+        tokio::select! { Ok(_) = reported_by_peer => true, Ok(_) = applied_locally => true, else => false };
     if !is_removed {
         std::future::pending::<()>().await;
     }
 }
 
-fn desk(config: &ClusterConfig, workers: u32, tools: &Arc<Tools>) -> Desk {
+fn build_job_queue(config: &ClusterConfig, workers: u32, worker_context: &Arc<WorkerContext>) -> JobQueue {
     let settings = admission::Settings {
         workers,
         waiting_per_worker: config.jobs.waiting_per_worker,
@@ -328,5 +338,10 @@ fn desk(config: &ClusterConfig, workers: u32, tools: &Arc<Tools>) -> Desk {
         smoothing: Duration::from_millis(500),
     };
     let decode_bytes = config.limits.decode_memory_mib * MIB;
-    Desk::new(settings, decode_bytes, tools.limits.clone(), start_workers(workers, tools).recipient())
+    JobQueue::new(
+        settings,
+        decode_bytes,
+        worker_context.limits.clone(),
+        start_workers(workers, worker_context).recipient(),
+    )
 }

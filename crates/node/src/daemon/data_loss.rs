@@ -5,9 +5,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::frame::Refusal;
-use image_cloud_base::protocol::membership::without_majority;
-use image_cloud_base::protocol::status::OldCopy;
+use image_cloud_base::protocol::frame::HandshakeRejection;
+use image_cloud_base::protocol::membership::format_quorum_loss;
+use image_cloud_base::protocol::status::StaleData;
 use image_cloud_core::election;
 
 use crate::actor::node_core::CoreInput;
@@ -15,44 +15,44 @@ use crate::admin::data_dir::DataDir;
 use crate::services::Node;
 use crate::state::quorum::lost_majority;
 
-/// Interval between checks in [`watch_majority`].
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between checks in [`monitor_quorum_loss`].
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stops Raft once the local data is known to be stale, so that the node neither votes nor appends entries.
 ///
 /// Staleness is reported by the leader or was recorded by an earlier run. It is persisted, because a later leader could
 /// not detect it.
-pub async fn stop_if_old_copy(directory: &DataDir, node: &Node) -> Infallible {
-    let mut own_status = node.membership.links.own_status();
-    let told = own_status.wait_for(|status| status.old_copy().is_some()).await;
-    if let Some(old_copy) = told.ok().and_then(|status| status.old_copy()) {
+pub async fn stop_if_data_is_stale(directory: &DataDir, node: &Node) -> Infallible {
+    let mut local_status = node.membership.links.membership_status();
+    let result = local_status.wait_for(|status| status.stale_data().is_some()).await;
+    if let Some(stale_data) = result.ok().and_then(|status| status.stale_data()) {
         let caller = directory.member();
-        if let Err(error) = directory.mark_old_copy(old_copy) {
+        if let Err(error) = directory.mark_stale(stale_data) {
             log::error!(
                 "node {}: it will not know after a restart that its data is an older copy: {error}",
                 caller.node
             );
         }
         node.ledger.raft.shutdown().await;
-        let OldCopy { has, had } = old_copy;
-        let why = Refusal::OldCopy { caller, has, had }.to_string();
+        let StaleData { has, had } = stale_data;
+        let reason = HandshakeRejection::OldCopy { caller, has, had }.to_string();
         // A closed mailbox means that the node is already stopping.
-        let _ = node.actor.send(CoreInput::Election(election::Input::OldCopy { why })).await;
+        let _ = node.actor.send(CoreInput::Election(election::Input::OldCopy { why: reason })).await;
     }
     std::future::pending().await
 }
 
 /// Raises an alarm when fewer than a quorum of members still have their data. Two consecutive checks must agree,
 /// because a member that was unreachable may still be discovering its peers' new incarnations.
-pub async fn watch_majority(node: &Node) -> Infallible {
+pub async fn monitor_quorum_loss(node: &Node) -> Infallible {
     let shared = &node.shared;
     let (mut previous, mut reported) = (Vec::new(), Vec::new());
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let nodes = lost_majority(&node.membership.links, &node.ledger.raft, shared);
         if nodes == previous && nodes != reported {
             if !nodes.is_empty() {
-                let text = without_majority(&nodes, shared.node());
+                let text = format_quorum_loss(&nodes, shared.node());
                 shared.record(log::Level::Error, EventKind::Alarm { text });
             }
             reported.clone_from(&nodes);

@@ -8,11 +8,11 @@ use image_cloud_base::time;
 
 use crate::services::Node;
 
-/// Sends a heartbeat to every peer once per `every`, until Raft stops.
-pub async fn send(node: Arc<Node>, every: Duration, workers: u32) {
+/// Sends a heartbeat to every peer once per `period`, until Raft stops.
+pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
     let raft = &node.ledger.raft;
     let views = raft.views();
-    let mut interval = tokio::time::interval(every);
+    let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for sequence in 1.. {
         interval.tick().await;
@@ -32,7 +32,7 @@ pub async fn send(node: Arc<Node>, every: Duration, workers: u32) {
             pressure,
             workers,
             jobs_accepted: counters.accepted,
-            disk_waits_ms: u32::try_from(raft.disk_waits().as_millis()).unwrap_or(u32::MAX),
+            disk_waits_ms: u32::try_from(raft.disk_wait_time().as_millis()).unwrap_or(u32::MAX),
             last_log,
             coordinator: view.coordinator,
         });

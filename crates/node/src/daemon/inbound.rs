@@ -3,46 +3,46 @@
 use std::sync::Arc;
 
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
+use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
-use crate::actor::{ElectionArrived, HeartbeatArrived, PeerClosed, SyncAsked};
+use crate::actor::{ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerClosed};
 use crate::services::Node;
-use crate::transport::listener::Inbound;
+use crate::transport::listener::PeerMessageHandler;
 
 pub struct InboundHandler(pub Arc<Node>);
 
 impl InboundHandler {
     /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
     /// network loss.
-    fn dropped(&self, what: &str) {
-        log::warn!("node {}: overloaded, {what} is dropped", self.0.shared.node());
+    fn log_dropped(&self, description: &str) {
+        log::warn!("node {}: overloaded, {description} is dropped", self.0.shared.node());
     }
 }
 
-impl Inbound for InboundHandler {
+impl PeerMessageHandler for InboundHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
-        if self.0.actor.try_send(HeartbeatArrived { heartbeat, at: time::now() }).is_err() {
-            self.dropped("a heartbeat");
+        if self.0.actor.try_send(HeartbeatReceived { heartbeat, at: time::now() }).is_err() {
+            self.log_dropped("a heartbeat");
         }
     }
 
     fn closed(&self, member: MemberId) {
         if self.0.actor.try_send(PeerClosed(member)).is_err() {
-            self.dropped("the end of a connection");
+            self.log_dropped("the end of a connection");
         }
     }
 
     fn election(&self, from: MemberId, message: ElectionMessage) {
-        if self.0.actor.try_send(ElectionArrived { from, message }).is_err() {
-            self.dropped("an election message");
+        if self.0.actor.try_send(ElectionMessageReceived { from, message }).is_err() {
+            self.log_dropped("an election message");
         }
     }
 
     async fn state_sync(&self, request: StateSync) -> StateSyncResponse {
-        match self.0.actor.send(SyncAsked(request)).await {
+        match self.0.actor.send(GetSyncState(request)).await {
             Ok(response) => response,
             // The node is stopping. Send no response and let the peer time out.
             Err(_) => std::future::pending().await,
@@ -50,14 +50,14 @@ impl Inbound for InboundHandler {
     }
 
     async fn change(&self, request: Vec<u8>) -> Vec<u8> {
-        self.0.membership.clone().change_for_peer(&request).await
+        self.0.membership.clone().handle_forwarded_change(&request).await
     }
 
     async fn raft(&self, from: MemberId, request: Vec<u8>) -> Vec<u8> {
         self.0.ledger.raft.receive(from, request).await
     }
 
-    async fn kept(&self, from: MemberId, request: KeptRequest) -> KeptResponse {
-        self.0.kept.answer(from, request).await
+    async fn kept(&self, from: MemberId, request: BlobRequest) -> BlobResponse {
+        self.0.kept.handle_request(from, request).await
     }
 }

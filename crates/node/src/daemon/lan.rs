@@ -12,30 +12,30 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 
 use super::options::{NodeOptions, bind};
 use crate::admin::NodeError;
-use crate::http::{self, Access, Certificate, Door, ServerSettings};
+use crate::http::{self, AccessPolicy, HttpListener, ServerCertificate, ServerSettings};
 use crate::transport::lan_addresses;
 
-/// Returns the LAN addresses to listen on: `named`, or the detected addresses if it is empty.
+/// Returns the LAN addresses to listen on: `requested`, or the detected addresses if it is empty.
 ///
 /// # Errors
 /// Fails if there is no LAN address, a requested address is not local, or the cluster is not loopback-only.
-pub fn home_addresses(config: &ClusterConfig, named: &[IpAddr]) -> Result<Vec<IpAddr>, NodeError> {
+pub fn lan_addresses(config: &ClusterConfig, requested: &[IpAddr]) -> Result<Vec<IpAddr>, NodeError> {
     if let Some(node) = config.nodes.iter().find(|node| !node.http.is_loopback()) {
         return Err(NodeError::FoundElsewhere { address: node.http.clone() });
     }
     if let Some(bundle) = &config.secrets {
         return Err(NodeError::HomeWithBundle { path: bundle.clone() });
     }
-    let found = lan_addresses::addresses();
-    let is_foreign = |address: &&IpAddr| {
-        let bound = TcpListener::bind((**address, 0));
-        bound.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    let detected = lan_addresses::addresses();
+    let is_nonlocal = |address: &&IpAddr| {
+        let bind_result = TcpListener::bind((**address, 0));
+        bind_result.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
     };
-    match named.iter().find(is_foreign) {
-        Some(address) => Err(NodeError::NotOfThisMachine { address: *address, found }),
-        None if !named.is_empty() => Ok(named.to_vec()),
-        None if found.is_empty() => Err(NodeError::NoHomeNetwork),
-        None => Ok(found),
+    match requested.iter().find(is_nonlocal) {
+        Some(address) => Err(NodeError::NotOfThisMachine { address: *address, found: detected }),
+        None if !requested.is_empty() => Ok(requested.to_vec()),
+        None if detected.is_empty() => Err(NodeError::NoHomeNetwork),
+        None => Ok(detected),
     }
 }
 
@@ -43,10 +43,10 @@ pub fn home_addresses(config: &ClusterConfig, named: &[IpAddr]) -> Result<Vec<Ip
 /// depend on this one.
 ///
 /// # Errors
-/// See [`home_addresses`].
-pub(super) fn addresses_at_start(options: &NodeOptions) -> Result<Vec<IpAddr>, NodeError> {
-    let Some(named) = &options.home else { return Ok(Vec::new()) };
-    match home_addresses(&options.config, named) {
+/// See [`lan_addresses`].
+pub(super) fn startup_addresses(options: &NodeOptions) -> Result<Vec<IpAddr>, NodeError> {
+    let Some(requested) = &options.home else { return Ok(Vec::new()) };
+    match lan_addresses(&options.config, requested) {
         Err(error @ (NodeError::NoHomeNetwork | NodeError::NotOfThisMachine { .. })) => {
             log::warn!("node {}: serves only this machine until it is started again: {error}", options.id);
             Ok(Vec::new())
@@ -55,20 +55,21 @@ pub(super) fn addresses_at_start(options: &NodeOptions) -> Result<Vec<IpAddr>, N
     }
 }
 
-/// Binds a listener on each LAN address. `own` holds the settings of the node's primary listener.
-pub(super) fn doors(
+/// Binds a listener on each LAN address. `base_settings` holds the settings of the node's primary listener.
+pub(super) fn bind_listeners(
     node: &ConfiguredNode,
     addresses: &[IpAddr],
-    own: &ServerSettings,
-    certificate: &Arc<Certificate>,
-) -> Result<Vec<Door>, NodeError> {
-    let open = |address: &IpAddr| -> Result<Door, NodeError> {
+    base_settings: &ServerSettings,
+    certificate: &Arc<ServerCertificate>,
+) -> Result<Vec<HttpListener>, NodeError> {
+    let bind_one = |address: &IpAddr| -> Result<HttpListener, NodeError> {
         let listener = bind(node.id, &SocketAddr::new(*address, node.http.port()).into(), "--home")?;
         // Do not expose local paths to remote clients.
         let token_file = format!("data/cluster/{ADMIN_TOKEN_FILE}");
-        let access = Access { every_call: true, token_file, ..own.access.clone() };
-        let settings = ServerSettings { access, tls: Some(http::server_config(certificate.clone())?), ..own.clone() };
-        Ok(Door { listener, settings })
+        let access = AccessPolicy { every_call: true, token_file, ..base_settings.access.clone() };
+        let settings =
+            ServerSettings { access, tls: Some(http::server_config(certificate.clone())?), ..base_settings.clone() };
+        Ok(HttpListener { listener, settings })
     };
-    addresses.iter().map(open).collect()
+    addresses.iter().map(bind_one).collect()
 }

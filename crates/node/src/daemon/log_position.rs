@@ -5,26 +5,26 @@ use std::sync::{Arc, Weak};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, Term};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_core::membership::connection_policy::Confirmed;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_core::membership::connection_policy::AckedPositions;
 use tokio::sync::SetOnce;
 
 use crate::raft::RaftNode;
-use crate::transport::log_position::Logs;
+use crate::transport::log_position::LogStatus;
 
 /// The transport's handle to Raft. It is set after construction, because Raft depends on the transport. The reference
 /// is weak, because a cycle would keep Raft alive forever.
 #[derive(Debug)]
-pub struct RaftLogs {
+pub struct RaftLogSource {
     raft: SetOnce<Weak<RaftNode>>,
     /// The cluster version from the previous run. Applies until Raft has replayed the version from its log.
-    last_level: Level,
+    last_version: ClusterVersion,
 }
 
-impl RaftLogs {
+impl RaftLogSource {
     /// Creates an unset handle. Handshakes block until [`open`](Self::open) is called.
-    pub fn new(last_level: Level) -> Self {
-        RaftLogs { raft: SetOnce::new(), last_level }
+    pub fn new(last_version: ClusterVersion) -> Self {
+        RaftLogSource { raft: SetOnce::new(), last_version }
     }
 
     /// Sets the Raft handle and unblocks handshakes.
@@ -41,14 +41,14 @@ impl RaftLogs {
     }
 }
 
-impl Logs for RaftLogs {
-    fn confirmed(&self) -> BoxFuture<'_, Confirmed> {
-        async { self.raft().await.confirmed() }.boxed()
+impl LogStatus for RaftLogSource {
+    fn confirmed(&self) -> BoxFuture<'_, AckedPositions> {
+        async { self.raft().await.replication_progress() }.boxed()
     }
 
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)> {
         async {
-            match self.raft().await.log_end().await {
+            match self.raft().await.last_log_position().await {
                 Some(end) => end,
                 // Raft has stopped. Never return a stale position: this node may have acknowledged more entries since.
                 None => std::future::pending().await,
@@ -57,8 +57,8 @@ impl Logs for RaftLogs {
         .boxed()
     }
 
-    fn level(&self) -> Level {
-        let known = self.raft.get().and_then(Weak::upgrade).map(|raft| raft.level());
-        known.unwrap_or_default().max(self.last_level)
+    fn level(&self) -> ClusterVersion {
+        let current = self.raft.get().and_then(Weak::upgrade).map(|raft| raft.cluster_version());
+        current.unwrap_or_default().max(self.last_version)
     }
 }

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use log::LevelFilter;
 
-pub use lan::home_addresses;
+pub use lan::lan_addresses;
 pub use options::NodeOptions;
 pub use startup::run;
 
@@ -34,31 +34,31 @@ pub use startup::run;
 /// dependencies are mostly silenced.
 pub fn init_logging(level: Option<LevelFilter>) {
     // A bare level in `RUST_LOG` applies only to our crates. Dependencies keep their default filters.
-    let of_variable = std::env::var("RUST_LOG").ok().and_then(|text| text.trim().parse().ok());
-    let level = of_variable.or(level);
+    let env_level = std::env::var("RUST_LOG").ok().and_then(|text| text.trim().parse().ok());
+    let level = env_level.or(level);
     // Malformed requests from arbitrary clients are not node errors and must not flood the log. Our `raft` module logs
     // `openraft` faults. The level can change at run time (`set_log_level`), so the filter passes all of our own
     // records.
-    let default = "trace,openraft=off,actix_server=warn,actix_http=off,tracing::span=off";
+    let default_filters = "trace,openraft=off,actix_server=warn,actix_http=off,tracing::span=off";
     let mut logger = env_logger::Builder::from_default_env();
     // Show module names only if `RUST_LOG` filters by module.
-    let names_modules = is_rust_log_set() && of_variable.is_none();
-    if !names_modules {
-        logger.parse_filters(default);
+    let has_module_filters = is_rust_log_set() && env_level.is_none();
+    if !has_module_filters {
+        logger.parse_filters(default_filters);
     }
-    logger.format_timestamp_millis().format_target(names_modules).init();
-    if !names_modules {
+    logger.format_timestamp_millis().format_target(has_module_filters).init();
+    if !has_module_filters {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
-        IS_LEVEL_CHOSEN.store(level.is_some(), Ordering::Relaxed);
+        IS_LEVEL_OVERRIDDEN.store(level.is_some(), Ordering::Relaxed);
     }
 }
 
 /// Whether an environment variable sets the log level, overriding the configuration.
-static IS_LEVEL_CHOSEN: AtomicBool = AtomicBool::new(true);
+static IS_LEVEL_OVERRIDDEN: AtomicBool = AtomicBool::new(true);
 
 /// Applies the configured log level, unless an environment variable overrides it.
 pub fn set_log_level(level: Option<LevelFilter>) {
-    if !IS_LEVEL_CHOSEN.load(Ordering::Relaxed) {
+    if !IS_LEVEL_OVERRIDDEN.load(Ordering::Relaxed) {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
     }
 }

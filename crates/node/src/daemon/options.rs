@@ -7,20 +7,20 @@ use std::path::PathBuf;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::membership::Place;
-use image_cloud_core::election::FirstStart;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_core::election::BootstrapMode;
 
 use crate::admin::NodeError;
-use crate::transport::dns::look_up;
+use crate::transport::dns::resolve_blocking;
 
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     pub id: NodeId,
     pub config: ClusterConfig,
     /// The nodes required to bootstrap the cluster.
-    pub first_start: FirstStart,
+    pub first_start: BootstrapMode,
     /// The addresses advertised to peers and clients.
-    pub place: Place,
+    pub place: MemberAddresses,
     /// LAN addresses to listen on. `None` disables LAN access, and an empty list means auto-detect.
     pub home: Option<Vec<IpAddr>>,
     /// The secrets directory of a cluster on the same machine, for a node that joins it with a separate data directory.
@@ -37,24 +37,25 @@ const BACKLOG: i32 = 1024;
 /// Binds `address`. If a host name resolves to several IP addresses, the first local one is used. The standard library
 /// sets `SO_REUSEADDR`, so a node can restart immediately.
 pub(super) fn bind(node: NodeId, address: &Address, flag: &'static str) -> Result<TcpListener, NodeError> {
-    let places = look_up(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
-    let is_elsewhere = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
-    let bound = places.into_iter().map(TcpListener::bind).find(|bound| !bound.as_ref().is_err_and(is_elsewhere));
-    let socket = bound
+    let candidates =
+        resolve_blocking(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
+    let is_nonlocal = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
+    let result = candidates.into_iter().map(TcpListener::bind).find(|result| !result.as_ref().is_err_and(is_nonlocal));
+    let socket = result
         .unwrap_or_else(|| Err(io::ErrorKind::AddrNotAvailable.into()))
         .map_err(|source| NodeError::PortInUse { address: address.clone(), flag, source })?;
     // Best effort: on failure, the standard library's backlog of 128 remains in effect.
     let _ = rustix::net::listen(&socket, BACKLOG);
     // Some systems map their own host name to a loopback address in /etc/hosts.
     if !address.is_loopback()
-        && let Ok(place) = socket.local_addr()
-        && place.ip().is_loopback()
+        && let Ok(local_addr) = socket.local_addr()
+        && local_addr.ip().is_loopback()
     {
         log::warn!(
             "node {node}: {} is {} on this machine, where no other one finds it: correct /etc/hosts, or listen on all addresses with \
              {flag} 0.0.0.0:{}",
             address.host(),
-            place.ip(),
+            local_addr.ip(),
             address.port()
         );
     }

@@ -6,33 +6,33 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::event::EventKind;
 use image_cloud_base::time::now;
-use image_cloud_core::presence::{PRESENT, Presence, Seen};
+use image_cloud_core::presence::{ClusterView, PRESENCE_WINDOW, PresenceTracker};
 
 use crate::services::Node;
 
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reports presence changes while the node is active.
-pub async fn tell(node: Arc<Node>) {
+pub async fn report_presence(node: Arc<Node>) {
     let shared = &node.shared;
-    let mut interval = tokio::time::interval(EVERY);
-    let mut presence = Presence::default();
+    let mut interval = tokio::time::interval(POLL_INTERVAL);
+    let mut presence = PresenceTracker::default();
     loop {
         interval.tick().await;
         let membership = node.ledger.raft.memberships().borrow().clone();
-        let seen = Seen {
+        let observation = ClusterView {
             members: membership.places.keys().copied().collect(),
             voters: membership.next_voters,
-            present: shared.present(PRESENT),
+            present: shared.reachable_members(PRESENCE_WINDOW),
         };
         // Every node tracks the changes, so that a new coordinator resumes where the previous one stopped.
-        let events = presence.step(now(), &seen);
+        let events = presence.step(now(), &observation);
         if shared.view().coordinator.is_none_or(|coordinator| coordinator.node != shared.node()) {
             continue;
         }
-        for what in events {
-            let is_warning = matches!(what, EventKind::PeerSilent { .. });
-            shared.record(if is_warning { log::Level::Warn } else { log::Level::Info }, what);
+        for event in events {
+            let is_warning = matches!(event, EventKind::PeerSilent { .. });
+            shared.record(if is_warning { log::Level::Warn } else { log::Level::Info }, event);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::config::{ClusterConfig, ElectionNumbers, LimitNumbers, StrategyName};
+use image_cloud_base::config::{ClusterConfig, ElectionConfig, LimitsConfig, StrategyName};
 use image_cloud_base::id::{Load, MemberId, NodeId};
 use image_cloud_core::election::{self, Strategy};
 use image_cloud_core::{failure_detector, failure_injection, recovery};
@@ -10,7 +10,7 @@ use image_cloud_image::Limits;
 
 use super::options::NodeOptions;
 use crate::admin::data_dir::DataDir;
-use crate::raft::RaftSettings;
+use crate::raft::RaftConfig;
 
 pub const MIB: u64 = 1 << 20;
 
@@ -31,78 +31,78 @@ pub fn worker_count(config: &ClusterConfig) -> u32 {
     if config.jobs.workers > 0 { config.jobs.workers } else { cpu_cores() }
 }
 
-pub fn image_limits(numbers: &LimitNumbers) -> Limits {
-    Limits::configured(numbers.original_mib, numbers.sealed_mib, numbers.megapixels, numbers.side)
+pub fn image_limits(limits: &LimitsConfig) -> Limits {
+    Limits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
 }
 
-pub fn election_settings(options: &NodeOptions, me: MemberId) -> election::Settings {
-    let numbers = &options.config.election;
+pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::Settings {
+    let election_config = &options.config.election;
     let nodes = options.config.nodes.iter().map(|node| node.id).collect();
     election::Settings {
-        strategy: match numbers.strategy {
+        strategy: match election_config.strategy {
             StrategyName::Bully => Strategy::Bully,
             StrategyName::Raft => Strategy::Raft,
         },
         first_start: options.first_start,
-        suspicion: Duration::from_millis(numbers.suspicion_ms),
-        round_timeout: Duration::from_millis(numbers.round_timeout_ms),
-        nominee_timeout: Duration::from_millis(numbers.nominee_timeout_ms),
-        lease: lease(numbers),
-        back_off: Duration::from_millis(numbers.back_off_ms),
-        dead_man: Duration::from_millis(numbers.dead_man_ms),
-        hand_over: Duration::from_millis(numbers.raft_election_min_ms) / 2,
-        prefer: numbers.prefer.clone(),
-        hand_over_margin: Load::from(numbers.hand_over_margin),
-        hand_over_cost: Load::from(numbers.hand_over_cost),
-        hand_over_hold: Duration::from_secs_f64(numbers.hand_over_hold_s),
-        hand_over_cool_down: Duration::from_secs_f64(numbers.hand_over_cooldown_s),
-        disk_stall: Duration::from_millis(numbers.disk_stall_ms),
-        ..election::Settings::new(me, nodes)
+        suspicion: Duration::from_millis(election_config.suspicion_ms),
+        round_timeout: Duration::from_millis(election_config.round_timeout_ms),
+        nominee_timeout: Duration::from_millis(election_config.nominee_timeout_ms),
+        lease: lease(election_config),
+        back_off: Duration::from_millis(election_config.back_off_ms),
+        dead_man: Duration::from_millis(election_config.dead_man_ms),
+        hand_over: Duration::from_millis(election_config.raft_election_min_ms) / 2,
+        prefer: election_config.prefer.clone(),
+        hand_over_margin: Load::from(election_config.hand_over_margin),
+        hand_over_cost: Load::from(election_config.hand_over_cost),
+        hand_over_hold: Duration::from_secs_f64(election_config.hand_over_hold_s),
+        hand_over_cool_down: Duration::from_secs_f64(election_config.hand_over_cooldown_s),
+        disk_stall: Duration::from_millis(election_config.disk_stall_ms),
+        ..election::Settings::new(member, nodes)
     }
 }
 
-/// Computes the lease as [`RaftSettings::lease`] does.
-fn lease(numbers: &ElectionNumbers) -> Duration {
-    Duration::from_millis(numbers.raft_election_max_ms) / 2
+/// Computes the lease as [`RaftConfig::lease`] does.
+fn lease(election_config: &ElectionConfig) -> Duration {
+    Duration::from_millis(election_config.raft_election_max_ms) / 2
 }
 
-pub fn liveness_settings(config: &ClusterConfig, me: NodeId) -> failure_detector::Settings {
-    let numbers = &config.election;
-    let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != me).collect();
+pub fn liveness_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::Settings {
+    let election_config = &config.election;
+    let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != node_id).collect();
     failure_detector::Settings {
-        suspicion: Duration::from_millis(numbers.suspicion_ms),
-        lease: lease(numbers),
-        tick: Duration::from_millis(numbers.tick_ms),
+        suspicion: Duration::from_millis(election_config.suspicion_ms),
+        lease: lease(election_config),
+        tick: Duration::from_millis(election_config.tick_ms),
         ..failure_detector::Settings::new(peers)
     }
 }
 
 pub fn failure_settings(config: &ClusterConfig) -> failure_injection::Settings {
-    let numbers = &config.failures;
+    let failure_config = &config.failures;
     failure_injection::Settings {
-        random: numbers.random,
-        every: Duration::from_secs_f64(numbers.every_s),
-        probability: numbers.probability,
-        shortest: Duration::from_secs_f64(numbers.min_s),
-        longest: Duration::from_secs_f64(numbers.max_s),
+        random: failure_config.random,
+        every: Duration::from_secs_f64(failure_config.every_s),
+        probability: failure_config.probability,
+        shortest: Duration::from_secs_f64(failure_config.min_s),
+        longest: Duration::from_secs_f64(failure_config.max_s),
     }
 }
 
-pub fn recovery_settings(config: &ClusterConfig, me: NodeId) -> recovery::Settings {
+pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> recovery::Settings {
     recovery::Settings {
         answer_limit: Duration::from_millis(config.recovery.answer_limit_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
-        ..recovery::Settings::new(me)
+        ..recovery::Settings::new(node_id)
     }
 }
 
-pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataDir) -> RaftSettings {
-    let (numbers, log) = (&config.election, &config.log);
-    RaftSettings {
-        heartbeat: Duration::from_millis(numbers.raft_heartbeat_ms),
-        election_min: Duration::from_millis(numbers.raft_election_min_ms),
-        election_max: Duration::from_millis(numbers.raft_election_max_ms),
-        native_elections: numbers.strategy == StrategyName::Raft,
+pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataDir) -> RaftConfig {
+    let (election_config, log) = (&config.election, &config.log);
+    RaftConfig {
+        heartbeat: Duration::from_millis(election_config.raft_heartbeat_ms),
+        election_min: Duration::from_millis(election_config.raft_election_min_ms),
+        election_max: Duration::from_millis(election_config.raft_election_max_ms),
+        native_elections: election_config.strategy == StrategyName::Raft,
         snapshot_after: log.snapshot_entries,
         snapshot_after_bytes: log.snapshot_mib * MIB,
         snapshot_after_time: Duration::from_secs_f64(log.snapshot_s),
@@ -110,35 +110,43 @@ pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataD
         keep_bytes: log.keep_mib * MIB,
         ledger_bytes: config.limits.ledger_mib * MIB,
         waiting_writes: match config.limits.waiting_writes {
-            0 => (LimitNumbers::WAITING_WRITES_PER_CORE * cpu_cores()) as usize,
+            0 => (LimitsConfig::WAITING_WRITES_PER_CORE * cpu_cores()) as usize,
             writes => writes as usize,
         },
-        ..RaftSettings::new(member, directory.raft())
+        ..RaftConfig::new(member, directory.raft())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::Incarnation;
-    use image_cloud_core::election::FirstStart;
+    use image_cloud_core::election::BootstrapMode;
 
     use super::*;
 
     /// Docs, tests and running nodes must agree on the defaults.
     #[test]
-    fn the_defaults_of_the_cores_are_those_of_the_configuration() {
+    fn core_defaults_match_config_defaults() {
         let (config, id) = (ClusterConfig::default(), NodeId(1));
         let member = MemberId { node: id, incarnation: Incarnation(7) };
         let nodes: Vec<NodeId> = config.nodes.iter().map(|node| node.id).collect();
-        let others = nodes.iter().copied().filter(|node| *node != id).collect();
-        assert_eq!(liveness_settings(&config, id), failure_detector::Settings::new(others));
+        let peers = nodes.iter().copied().filter(|node| *node != id).collect();
+        assert_eq!(liveness_settings(&config, id), failure_detector::Settings::new(peers));
         let limits = image_limits(&config.limits);
         assert_eq!(limits, Limits::default());
-        let place = config.nodes[0].place();
-        let first_start = FirstStart::Everybody;
+        let addresses = config.nodes[0].addresses();
+        let first_start = BootstrapMode::Everybody;
         let secrets_from = None;
-        let options =
-            NodeOptions { id, config, first_start, place, home: None, secrets_from, seed: 1, exit_with_parent: false };
+        let options = NodeOptions {
+            id,
+            config,
+            first_start,
+            place: addresses,
+            home: None,
+            secrets_from,
+            seed: 1,
+            exit_with_parent: false,
+        };
         assert_eq!(election_settings(&options, member), election::Settings::new(member, nodes));
     }
 }

@@ -7,18 +7,18 @@ use image_cloud_base::config::ClusterConfig;
 
 use crate::admin::NodeError;
 use crate::http;
-use crate::services::{LinkPlace, Node};
+use crate::services::{Node, ShareLinkBaseUrl};
 
 /// Returns the share link port: the HTTP port + 2000.
-fn port_beside(http: u16) -> Option<u16> {
-    http.checked_add(2000)
+fn share_link_port(http_port: u16) -> Option<u16> {
+    http_port.checked_add(2000)
 }
 
 /// Starts the share link server. If the port is in use, the node runs without it.
 pub fn serve(node: &Arc<Node>) -> Result<Option<http::Server>, NodeError> {
-    let Some(port) = port_beside(node.shared.address.port()) else { return Ok(None) };
+    let Some(port) = share_link_port(node.shared.address.port()) else { return Ok(None) };
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-        Ok(listener) => http::serve_links(listener, node.clone()).map(Some).map_err(NodeError::system),
+        Ok(listener) => http::serve_share_links(listener, node.clone()).map(Some).map_err(NodeError::system),
         Err(error) => {
             log::warn!(
                 "node {}: opens no links to pictures, because port {port} is taken: {error}",
@@ -30,12 +30,12 @@ pub fn serve(node: &Arc<Node>) -> Result<Option<http::Server>, NodeError> {
 }
 
 /// Returns the base URL of share links: the configured address, or loopback by default.
-pub fn place(config: &ClusterConfig, http: u16) -> LinkPlace {
+pub fn base_url(config: &ClusterConfig, http_port: u16) -> ShareLinkBaseUrl {
     match &config.links.address {
-        Some(address) => LinkPlace { address: format!("{}/", address.trim_end_matches('/')), is_public: true },
+        Some(address) => ShareLinkBaseUrl { address: format!("{}/", address.trim_end_matches('/')), is_public: true },
         None => {
-            let port = port_beside(http).unwrap_or_default();
-            LinkPlace { address: format!("http://127.0.0.1:{port}/"), is_public: false }
+            let port = share_link_port(http_port).unwrap_or_default();
+            ShareLinkBaseUrl { address: format!("http://127.0.0.1:{port}/"), is_public: false }
         }
     }
 }

@@ -13,45 +13,46 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::state_sync::END_OF_FAILURE;
+use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::signals::{Interrupt, StopSignals};
+use image_cloud_base::signals::{ShutdownListener, ShutdownSignal};
 use image_cloud_base::time::now;
 use tokio::sync::{Mutex, mpsc};
 
-use crate::actor::StopCommanded;
+use crate::actor::StopNode;
 use crate::raft::RaftNode;
 use crate::services::Node;
 
 /// Timeout for the leadership transfer, which usually takes a few milliseconds. If it fails, the peers elect a leader
 /// after this node exits.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(1);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A load balancer is assumed to be present after this many readiness probes, if the last one is within `ASKED_LATELY`.
-const ASKS: u64 = 3;
-const ASKED_LATELY: Duration = Duration::from_secs(15);
+/// A load balancer is assumed to be present after this many readiness probes, if the last one is within `READINESS_PROBE_WINDOW`.
+const MIN_READINESS_PROBES: u64 = 3;
+const READINESS_PROBE_WINDOW: Duration = Duration::from_secs(15);
 
 /// Timeout for writes accepted before the leadership transfer. The new leader commits them, so this node must stay
 /// connected to it.
-const WRITES_LIMIT: Duration = Duration::from_secs(1);
+const PENDING_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Shuts the node down gracefully. Returns whether the process must exit: either `is_told` was set or a signal arrived
+/// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal arrived
 /// during shutdown.
 ///
 /// If the process is already exiting, a further signal aborts the shutdown without finishing the jobs.
-pub async fn leave(
+pub async fn shut_down(
     node: &Node,
-    why: &'static str,
-    (finish, drain): (Duration, Duration),
-    signals: &mut StopSignals,
-    mut is_told: bool,
+    reason: &'static str,
+    (finish_timeout, drain_delay): (Duration, Duration),
+    signals: &mut ShutdownListener,
+    mut is_exiting: bool,
 ) -> bool {
-    let leaving = async { tokio::join!(leave_in_order(node, why, finish), let_others_notice(node, drain)) };
-    tokio::pin!(leaving);
+    let shutdown =
+        async { tokio::join!(stop_gracefully(node, reason, finish_timeout), drain_load_balancer(node, drain_delay)) };
+    tokio::pin!(shutdown);
     loop {
         tokio::select! {
-            _ = &mut leaving => return is_told,
-            _ = signals.next() => if std::mem::replace(&mut is_told, true) {
+            _ = &mut shutdown => return is_exiting,
+            _ = signals.next() => if std::mem::replace(&mut is_exiting, true) {
                 log::info!("node {}: told so again, stops without finishing its jobs", node.shared.node());
                 return true;
             },
@@ -59,50 +60,53 @@ pub async fn leave(
     }
 }
 
-/// Keeps serving for `drain` if a load balancer is probing readiness, because it sends requests until a probe fails.
-async fn let_others_notice(node: &Node, drain: Duration) {
-    let (times, last) = *node.shared.asked_ready.lock();
-    if times >= ASKS && now().since(last) < ASKED_LATELY {
-        tokio::time::sleep(drain).await;
+/// Keeps serving for `drain_delay` if a load balancer is probing readiness, because it sends requests until a probe fails.
+async fn drain_load_balancer(node: &Node, drain_delay: Duration) {
+    let (probe_count, last_probe) = *node.shared.asked_ready.lock();
+    if probe_count >= MIN_READINESS_PROBES && now().since(last_probe) < READINESS_PROBE_WINDOW {
+        tokio::time::sleep(drain_delay).await;
     }
 }
 
-/// Waits up to one second for the leadership transfer, one more for pending writes, and `finish` for running jobs.
-async fn leave_in_order(node: &Node, why: &'static str, finish: Duration) {
+/// Waits up to one second for the leadership transfer, one more for pending writes, and `finish_timeout` for running jobs.
+async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Duration) {
     if node.shared.view().state == NodeState::Failed {
         return;
     }
-    let (me, raft) = (node.shared.node(), &node.ledger.raft);
+    let (node_id, raft) = (node.shared.node(), &node.ledger.raft);
     let mut views = raft.views();
-    let handing_over = async {
+    let transfer = async {
         // If the mailbox is closed or Raft has stopped, this node is not the leader.
-        if node.actor.send(StopCommanded(why)).await.unwrap_or(false) {
-            let _ = views.wait_for(|view| view.leader.is_some_and(|leader| leader != me)).await;
+        if node.actor.send(StopNode(reason)).await.unwrap_or(false) {
+            let _ = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id)).await;
         }
     };
     tokio::select! {
-        in_time = tokio::time::timeout(HAND_OVER_LIMIT, handing_over) => if in_time.is_err() {
-            log::warn!("node {me}: nobody took over within {} ms: stops as leader", HAND_OVER_LIMIT.as_millis());
+        result = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfer) => if result.is_err() {
+            log::warn!("node {node_id}: nobody took over within {} ms: stops as leader", LEADERSHIP_TRANSFER_TIMEOUT.as_millis());
         },
-        () = is_the_last(raft) => log::info!("node {me}: the other nodes have stopped"),
+        () = wait_until_last_voter(raft) => log::info!("node {node_id}: the other nodes have stopped"),
     }
-    if tokio::time::timeout(WRITES_LIMIT, raft.writes_answered()).await.is_err() {
+    if tokio::time::timeout(PENDING_WRITES_TIMEOUT, raft.wait_for_pending_writes()).await.is_err() {
         log::warn!(
-            "node {me}: writes are not answered after {} ms: whoever sent them asks the next leader",
-            WRITES_LIMIT.as_millis()
+            "node {node_id}: writes are not answered after {} ms: whoever sent them asks the next leader",
+            PENDING_WRITES_TIMEOUT.as_millis()
         );
     }
-    if tokio::time::timeout(finish, node.desk.idle()).await.is_err() {
-        log::warn!("node {me}: jobs are left after {} s (jobs.finish_s): they are dropped", finish.as_secs_f64());
+    if tokio::time::timeout(finish_timeout, node.desk.idle()).await.is_err() {
+        log::warn!(
+            "node {node_id}: jobs are left after {} s (jobs.finish_s): they are dropped",
+            finish_timeout.as_secs_f64()
+        );
     }
 }
 
 /// Resolves when no other voter responds, e.g. during a cluster-wide shutdown. Leadership cannot be transferred then.
-async fn is_the_last(raft: &RaftNode) {
+async fn wait_until_last_voter(raft: &RaftNode) {
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let voters = raft.group().membership().voters;
-        if raft.group().answering(&voters).await.len() <= 1 {
+        if raft.group().reachable_members(&voters).await.len() <= 1 {
             return;
         }
     }
@@ -110,12 +114,12 @@ async fn is_the_last(raft: &RaftNode) {
 
 /// The parent process, which holds this process's stdin open. EOF means that it has exited.
 #[derive(Clone)]
-pub struct Parent(Arc<Mutex<mpsc::Receiver<String>>>);
+pub struct ParentProcess(Arc<Mutex<mpsc::Receiver<String>>>);
 
-impl Parent {
+impl ParentProcess {
     /// Starts reading stdin on a detached thread. Tokio's stdin would block runtime shutdown until the next line
     /// arrives.
-    pub fn listen() -> Parent {
+    pub fn listen() -> ParentProcess {
         let (sender, receiver) = mpsc::channel(8);
         std::thread::spawn(move || {
             for line in std::io::stdin().lines() {
@@ -125,7 +129,7 @@ impl Parent {
                 }
             }
         });
-        Parent(Arc::new(Mutex::new(receiver)))
+        ParentProcess(Arc::new(Mutex::new(receiver)))
     }
 }
 
@@ -133,25 +137,25 @@ impl Parent {
 ///
 /// A node ignores the network during a simulated failure, so its parent can end the failure by writing the line
 /// `recover` to stdin.
-pub async fn told_to_stop(
-    signals: &mut StopSignals,
-    parent: Option<&Parent>,
-    end_failure: impl AsyncFn(),
+pub async fn wait_for_exit_request(
+    signals: &mut ShutdownListener,
+    parent: Option<&ParentProcess>,
+    end_simulated_failure: impl AsyncFn(),
 ) -> &'static str {
-    let orphaned = async {
-        let Some(Parent(lines)) = parent else { return std::future::pending().await };
+    let parent_exit = async {
+        let Some(ParentProcess(lines)) = parent else { return std::future::pending().await };
         let mut lines = lines.lock().await;
         while let Some(line) = lines.recv().await {
-            if line == END_OF_FAILURE {
-                end_failure().await;
+            if line == RECOVER_COMMAND {
+                end_simulated_failure().await;
             }
         }
     };
     tokio::select! {
-        came = signals.next() => match came {
-            Interrupt::Interrupted => "interrupted",
-            Interrupt::Terminated => "told to stop",
+        signal = signals.next() => match signal {
+            ShutdownSignal::Interrupted => "interrupted",
+            ShutdownSignal::Terminated => "told to stop",
         },
-        () = orphaned => "its parent is gone",
+        () = parent_exit => "its parent is gone",
     }
 }

@@ -9,19 +9,19 @@ use std::sync::Arc;
 use futures::FutureExt;
 use image_cloud_base::protocol::address::Address;
 use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
-use image_cloud_base::signals::StopSignals;
+use image_cloud_base::signals::ShutdownListener;
 use tokio::sync::Notify;
 
-use super::shutdown::{Parent, told_to_stop};
+use super::shutdown::{ParentProcess, wait_for_exit_request};
 use crate::admin::NodeError;
-use crate::http::{self, ServerSettings, Standby};
+use crate::http::{self, ServerSettings, StandbyState};
 use crate::services::Node;
 
 /// Captures the status that the node reports in standby.
 ///
 /// # Errors
 /// Fails if the actor has stopped.
-pub async fn standby_status(node: &Node) -> Result<Arc<Standby>, NodeError> {
+pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError> {
     let status = node.status().await.map_err(|problem| NodeError::System(problem.detail))?;
     let shared = &node.shared;
     // Clear the fields that are unknown in standby.
@@ -37,12 +37,13 @@ pub async fn standby_status(node: &Node) -> Result<Arc<Standby>, NodeError> {
         peers: Vec::new(),
         ..status
     };
-    let known = node.ledger.raft.memberships().borrow().places.get(&shared.member).cloned();
-    let names = [Some(shared.place.clone()), known].into_iter().flatten().filter_map(|place| match place.http {
-        Address::Name(name, _) => Some(name),
-        Address::Ip(_) => None,
-    });
-    Ok(Arc::new(Standby {
+    let recorded = node.ledger.raft.memberships().borrow().places.get(&shared.member).cloned();
+    let names =
+        [Some(shared.place.clone()), recorded].into_iter().flatten().filter_map(|addresses| match addresses.http {
+            Address::Name(name, _) => Some(name),
+            Address::Ip(_) => None,
+        });
+    Ok(Arc::new(StandbyState {
         status,
         shared: shared.clone(),
         address: shared.address,
@@ -56,28 +57,28 @@ pub async fn standby_status(node: &Node) -> Result<Arc<Standby>, NodeError> {
 ///
 /// # Errors
 /// Fails if the HTTP server or the signal handlers cannot be set up.
-pub async fn wait(
-    standby: Arc<Standby>,
+pub async fn wait_for_restart(
+    standby: Arc<StandbyState>,
     settings: ServerSettings,
     socket: TcpListener,
-    parent: Option<Parent>,
+    parent: Option<ParentProcess>,
 ) -> Result<Option<TcpListener>, NodeError> {
     let node = standby.status.node;
-    let same_socket = socket.try_clone().map_err(NodeError::system)?;
-    let server = http::stand_by(socket, settings, standby.clone()).map_err(NodeError::system)?;
-    let mut signals = StopSignals::listen().map_err(NodeError::system)?;
+    let restart_socket = socket.try_clone().map_err(NodeError::system)?;
+    let server = http::serve_standby(socket, settings, standby.clone()).map_err(NodeError::system)?;
+    let mut signals = ShutdownListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: stands by; `client restart {node}` lets it take part again");
-    let next = tokio::select! {
-        why = told_to_stop(&mut signals, parent.as_ref(), async || ()) => {
-            log::info!("node {node}: {why}, stopping");
+    let next_socket = tokio::select! {
+        reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {
+            log::info!("node {node}: {reason}, stopping");
             None
         }
         () = standby.restart.notified() => {
             log::info!("node {node}: told to restart");
-            Some(same_socket)
+            Some(restart_socket)
         }
     };
     server.stop().await;
     // A pending signal takes precedence over a restart request.
-    Ok(next.filter(|_| signals.next().now_or_never().is_none()))
+    Ok(next_socket.filter(|_| signals.next().now_or_never().is_none()))
 }

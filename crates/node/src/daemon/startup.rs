@@ -11,17 +11,17 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::protocol::invitation::Fingerprint;
 use image_cloud_image::Cover;
 
-use super::composition::{Ending, Ports, Process, take_part};
-use super::housekeeping::{Upkeep, secrets_of};
+use super::composition::{Listeners, ProcessContext, RunOutcome, run_member};
+use super::housekeeping::{CertificateReloader, load_secrets};
 use super::options::{NodeOptions, bind};
 use super::settings::image_limits;
-use super::shutdown::Parent;
+use super::shutdown::ParentProcess;
 use super::{bind_policy, fd_limit, lan, set_log_level, standby};
 use crate::admin::NodeError;
 use crate::admin::data_dir::DataDir;
 use crate::http;
-use crate::jobs::Tools;
-use crate::state::Keys;
+use crate::jobs::WorkerContext;
+use crate::state::KeyCache;
 use crate::transport::NodeTls;
 
 /// Runs a node until Ctrl-C, SIGTERM or the exit of its parent process.
@@ -30,39 +30,48 @@ use crate::transport::NodeTls;
 /// Fails on a startup error or a disk fault at run time.
 pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     let configured = options.config.node(options.id)?.clone();
-    let exposed = bind_policy::check(&options.config, &configured)?;
-    for warning in exposed.into_iter().chain(options.config.warning_of_size()) {
+    let exposure_warning = bind_policy::check(&options.config, &configured)?;
+    for warning in exposure_warning.into_iter().chain(options.config.size_warning()) {
         log::warn!("node {}: {warning}", options.id);
     }
     set_log_level(options.config.log_level.map(log::LevelFilter::from));
-    image_cloud_base::config::secrets::leave_no_core_dump();
-    let bind_for_peers = || bind(options.id, &configured.peer_address(), "--peer-listen");
-    let (mut http_socket, mut peer_socket) = (bind(options.id, &configured.http, "--listen")?, bind_for_peers()?);
+    image_cloud_base::config::secrets::disable_core_dumps();
+    let bind_peer_socket = || bind(options.id, &configured.peer_address(), "--peer-listen");
+    let (mut http_socket, mut peer_socket) = (bind(options.id, &configured.http, "--listen")?, bind_peer_socket()?);
     let directory = Arc::new(DataDir::open(&options.config.node_directory(options.id), options.id)?);
-    let parent = options.exit_with_parent.then(Parent::listen);
+    let parent = options.exit_with_parent.then(ParentProcess::listen);
     // One iteration per active period. After standby, the node starts like a new process.
     loop {
-        let home = lan::addresses_at_start(&options)?;
-        let secrets = secrets_of(&options, &home)?;
-        let tools = Arc::new(tools(&options.config, Keys::open(&options.config.secrets_directory())?)?);
+        let lan_addresses = lan::startup_addresses(&options)?;
+        let secrets = load_secrets(&options, &lan_addresses)?;
+        let worker_context =
+            Arc::new(build_worker_context(&options.config, KeyCache::open(&options.config.secrets_directory())?)?);
         let tls = NodeTls::new(&secrets.credentials)?;
-        let certificate = Arc::new(http::Certificate::new(&secrets.credentials)?);
-        let http = http_settings(&options.config, &configured, &secrets, &home, &certificate)?;
-        let doors = lan::doors(&configured, &home, &http, &certificate)?;
-        let upkeep = Upkeep { home, certificate, tls: tls.clone(), credentials: secrets.credentials.clone() };
-        let ports = Ports { http_socket, http: http.clone(), home: doors, peer_socket, tls, upkeep };
-        let process = Process { options: options.clone(), directory: directory.clone(), parent: parent.clone() };
-        let Ending::StandsBy(standby, socket) = in_system(take_part(process, tools, ports))? else { return Ok(()) };
-        match in_system(standby::wait(standby, http, socket, parent.clone()))? {
+        let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
+        let http = http_settings(&options.config, &configured, &secrets, &lan_addresses, &certificate)?;
+        let lan_listeners = lan::bind_listeners(&configured, &lan_addresses, &http, &certificate)?;
+        let reloader = CertificateReloader {
+            lan_addresses,
+            certificate,
+            tls: tls.clone(),
+            credentials: secrets.credentials.clone(),
+        };
+        let listeners = Listeners { http_socket, http: http.clone(), lan: lan_listeners, peer_socket, tls, reloader };
+        let process = ProcessContext { options: options.clone(), directory: directory.clone(), parent: parent.clone() };
+        let RunOutcome::Standby(standby, socket) = run_in_system(run_member(process, worker_context, listeners))?
+        else {
+            return Ok(());
+        };
+        match run_in_system(standby::wait_for_restart(standby, http, socket, parent.clone()))? {
             None => return Ok(()),
             Some(socket) => http_socket = socket,
         }
-        peer_socket = bind_for_peers()?;
+        peer_socket = bind_peer_socket()?;
     }
 }
 
 /// Runs `task` in a dedicated actor system. Everything that it spawned is dropped with the system.
-fn in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'static) -> Result<T, NodeError> {
+fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'static) -> Result<T, NodeError> {
     // The actor, Raft and the peer connections share the main thread. None of them is CPU-bound, and separate threads
     // would add a wakeup to every message between them. Image jobs and most HTTP handling run on other threads.
     let runtime = || {
@@ -75,15 +84,15 @@ fn in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'sta
     // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
     system
         .block_on(async { actix::spawn(task).await })
-        .unwrap_or_else(|ended| Err(NodeError::System(ended.to_string())))
+        .unwrap_or_else(|error| Err(NodeError::System(error.to_string())))
 }
 
 fn http_settings(
     config: &ClusterConfig,
     node: &ConfiguredNode,
     NodeSecrets { credentials, admin_token, .. }: &NodeSecrets,
-    home: &[IpAddr],
-    certificate: &Arc<http::Certificate>,
+    lan_addresses: &[IpAddr],
+    certificate: &Arc<http::ServerCertificate>,
 ) -> Result<http::ServerSettings, NodeError> {
     let is_tls = config.http.is_tls(&node.http);
     let tls = is_tls.then(|| http::server_config(certificate.clone())).transpose()?;
@@ -93,33 +102,33 @@ fn http_settings(
         None => config.secrets_directory().join(ADMIN_TOKEN_FILE).display().to_string(),
         Some(_) => format!("secrets/operator/{ADMIN_TOKEN_FILE}"),
     };
-    let every_call = config.http.needs_token(&node.http);
+    let auth_required = config.http.needs_token(&node.http);
     let hosts = config.http.hosts.clone();
     // The configured connection limit is split evenly across all listeners.
-    let connections = fd_limit::connections(config.http.connections) / (1 + home.len() as u32);
-    let access = http::Access {
+    let connections = fd_limit::connection_limit(config.http.connections) / (1 + lan_addresses.len() as u32);
+    let access = http::AccessPolicy {
         cluster: credentials.cluster.clone(),
         token: Arc::new(http::TokenFile::new(config.secrets_directory().join(ADMIN_TOKEN_FILE), admin_token.clone())),
         token_file,
-        every_call,
+        every_call: auth_required,
         hosts,
-        home: home.to_vec(),
-        authority: Fingerprint::of(&credentials.authority),
+        home: lan_addresses.to_vec(),
+        authority: Fingerprint::from_certificate(&credentials.authority),
     };
-    let connection_time = Duration::from_secs_f64(config.http.connection_s);
-    Ok(http::ServerSettings { access, tls, connections, connection_time })
+    let connection_ttl = Duration::from_secs_f64(config.http.connection_s);
+    Ok(http::ServerSettings { access, tls, connections, connection_time: connection_ttl })
 }
 
-fn tools(config: &ClusterConfig, keys: Keys) -> Result<Tools, NodeError> {
+fn build_worker_context(config: &ClusterConfig, keys: KeyCache) -> Result<WorkerContext, NodeError> {
     let limits = image_limits(&config.limits);
     let cover = match &config.jobs.cover {
         None => Cover::access_denied(),
         Some(path) => {
-            let wrong = |reason: String| NodeError::Cover { path: path.clone(), reason };
-            let file = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-            Cover::from_file(&file, &limits).map_err(|error| wrong(error.to_string()))?
+            let cover_error = |reason: String| NodeError::Cover { path: path.clone(), reason };
+            let file = std::fs::read(path).map_err(|error| cover_error(error.to_string()))?;
+            Cover::from_file(&file, &limits).map_err(|error| cover_error(error.to_string()))?
         }
     };
     let simulated_delay = Duration::from_millis(config.jobs.simulated_delay_ms);
-    Ok(Tools { keys: Arc::new(keys), cluster_id: OnceLock::new(), cover, limits, simulated_delay })
+    Ok(WorkerContext { keys: Arc::new(keys), cluster_id: OnceLock::new(), cover, limits, simulated_delay })
 }

@@ -4,51 +4,53 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::AdminToken;
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
 
 /// Maximum age of the cached token.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The admin token file and its cached contents.
 #[derive(Debug)]
 pub struct TokenFile {
     path: PathBuf,
-    loaded: Mutex<Loaded>,
+    cached: Mutex<CachedToken>,
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct CachedToken {
     /// Time of the last read attempt.
-    at: Moment,
+    checked_at: MonotonicTime,
     token: AdminToken,
     /// Error from the last read attempt, retained so that it is logged only once.
-    fault: Option<String>,
+    read_error: Option<String>,
 }
 
 impl TokenFile {
     pub fn new(path: PathBuf, token: AdminToken) -> TokenFile {
-        TokenFile { path, loaded: Mutex::new(Loaded { at: now(), token, fault: None }) }
+        TokenFile { path, cached: Mutex::new(CachedToken { checked_at: now(), token, read_error: None }) }
     }
 
     /// Returns the current token. If the file is unreadable, the previous token remains valid.
     pub fn token(&self) -> AdminToken {
-        let mut loaded = self.loaded.lock();
+        let mut cached = self.cached.lock();
         let now = now();
-        if now.since(loaded.at) >= LOOK_EVERY {
-            loaded.at = now;
-            let fault = match AdminToken::read(&self.path) {
+        if now.since(cached.checked_at) >= RELOAD_INTERVAL {
+            cached.checked_at = now;
+            let read_error = match AdminToken::read(&self.path) {
                 Ok(token) => {
-                    loaded.token = token;
+                    cached.token = token;
                     None
                 }
                 Err(error) => Some(error.to_string()),
             };
-            if let Some(fault) = fault.as_ref().filter(|fault| loaded.fault.as_ref() != Some(fault)) {
-                log::warn!("the admin token stays as it was: {fault}");
+            if let Some(read_error) =
+                read_error.as_ref().filter(|read_error| cached.read_error.as_ref() != Some(read_error))
+            {
+                log::warn!("the admin token stays as it was: {read_error}");
             }
-            loaded.fault = fault;
+            cached.read_error = read_error;
         }
-        loaded.token.clone()
+        cached.token.clone()
     }
 }

@@ -5,117 +5,118 @@ use actix_web::{HttpMessage, HttpRequest, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::identity::{Authorization, SCHEME};
+use image_cloud_base::identity::{AUTH_SCHEME, Authorization};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::ledger::RefusedWhy;
+use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::user::{BodyHash, SIGNED_WITHIN_MS};
+use image_cloud_base::protocol::user::{BodyHash, MAX_SIGNATURE_SKEW_MS};
 use serde::de::DeserializeOwned;
 
 use super::body_limits;
-use super::error::Refusal;
-use crate::services::{Authenticated, Claim, Node, SignedHeader};
+use super::error::ApiError;
+use crate::services::{AuthenticatedUser, Node, SignatureClaim, SignedHeader};
 
 /// Returns the request's idempotency key, or a new ID if it has none.
-pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<RequestId, Refusal> {
-    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(node.fresh_id()) };
+pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<RequestId, ApiError> {
+    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(node.new_request_id()) };
     let text = value.to_str().unwrap_or("(not text)");
-    text.parse().map_err(|error| Refusal::new(ProblemCode::BadRequest, format!("{}: {error}", route::REQUEST_ID)))
+    text.parse().map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("{}: {error}", route::REQUEST_ID)))
 }
 
 /// Parses the signature headers without verifying them. Returns `None` for an unsigned request.
 ///
 /// # Errors
 /// Fails if the signature is malformed or the request has no ID.
-pub fn claim(request: &HttpRequest) -> Result<Option<Claim>, Refusal> {
-    let refused = |detail: String| Refusal::new(ProblemCode::SignatureRefused, detail);
+pub fn parse_claim(request: &HttpRequest) -> Result<Option<SignatureClaim>, ApiError> {
+    let signature_error = |detail: String| ApiError::new(ProblemCode::SignatureRefused, detail);
     let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let Some((_, parameters)) =
-        header.and_then(|text| text.split_once(' ')).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME))
+        header.and_then(|text| text.split_once(' ')).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(AUTH_SCHEME))
     else {
         return Ok(None);
     };
-    let authorization = Authorization::parse(parameters).map_err(|error| refused(error.to_string()))?;
+    let authorization = Authorization::parse(parameters).map_err(|error| signature_error(error.to_string()))?;
     let id = request.headers().get(route::REQUEST_ID).and_then(|value| value.to_str().ok()?.parse().ok());
-    let id = id.ok_or_else(|| refused(format!("a signed request has an id of its own in {}", route::REQUEST_ID)))?;
+    let id =
+        id.ok_or_else(|| signature_error(format!("a signed request has an id of its own in {}", route::REQUEST_ID)))?;
     let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
-    Ok(Some(Claim { authorization, id, method: request.method().to_string(), path }))
+    Ok(Some(SignatureClaim { authorization, id, method: request.method().to_string(), path }))
 }
 
-/// Like [`claim`], but rejects unsigned requests.
-pub fn required_claim(request: &HttpRequest) -> Result<Claim, Refusal> {
-    claim(request)?.ok_or_else(|| {
+/// Like [`parse_claim`], but rejects unsigned requests.
+pub fn require_claim(request: &HttpRequest) -> Result<SignatureClaim, ApiError> {
+    parse_claim(request)?.ok_or_else(|| {
         let detail = format!(
             "{} {} needs a user's signature: `client` signs with the keys that `client register NAME` makes",
             request.method(),
             request.path()
         );
-        Refusal::new(ProblemCode::SignatureRefused, detail)
+        ApiError::new(ProblemCode::SignatureRefused, detail)
     })
 }
 
 /// Checks that the body matches the signed hash.
-pub fn check_body(claim: &Claim, body: &[u8]) -> Result<(), Refusal> {
-    check_hash(claim, BodyHash::of(body))
+pub fn check_body(claim: &SignatureClaim, body: &[u8]) -> Result<(), ApiError> {
+    check_hash(claim, BodyHash::from_body(body))
 }
 
 /// Like [`check_body`], for a body that was hashed while streaming.
-pub fn check_hash(claim: &Claim, body: BodyHash) -> Result<(), Refusal> {
+pub fn check_hash(claim: &SignatureClaim, body: BodyHash) -> Result<(), ApiError> {
     if claim.authorization.body == body {
         return Ok(());
     }
-    Err(Refusal::new(ProblemCode::SignatureRefused, "the body is not the one that was signed"))
+    Err(ApiError::new(ProblemCode::SignatureRefused, "the body is not the one that was signed"))
 }
 
 /// Authenticates a command and parses its JSON body. The ledger checks the signature's timestamp.
-pub async fn signed_command<T: DeserializeOwned>(
+pub async fn parse_signed_command<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
     body: &body_limits::SmallBytes,
-) -> Result<(Authenticated, T), Refusal> {
-    check_and_parse(node, request, body, required_claim(request)?).await
+) -> Result<(AuthenticatedUser, T), ApiError> {
+    verify_and_parse(node, request, body, require_claim(request)?).await
 }
 
-/// Like [`signed_command`], for a query. A query creates no log entry, so this node checks the timestamp itself.
-pub async fn signed_question<T: DeserializeOwned>(
+/// Like [`parse_signed_command`], for a query. A query creates no log entry, so this node checks the timestamp itself.
+pub async fn parse_signed_query<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
     body: &body_limits::SmallBytes,
-) -> Result<(Authenticated, T), Refusal> {
-    let claim = required_claim(request)?;
-    check_time(node, &claim)?;
-    check_and_parse(node, request, body, claim).await
+) -> Result<(AuthenticatedUser, T), ApiError> {
+    let claim = require_claim(request)?;
+    check_timestamp(node, &claim)?;
+    verify_and_parse(node, request, body, claim).await
 }
 
 /// Authenticates a query without a body, including its timestamp.
-pub async fn signed_read(node: &web::Data<Node>, request: &HttpRequest) -> Result<Authenticated, Refusal> {
-    let claim = required_claim(request)?;
+pub async fn authenticate_read(node: &web::Data<Node>, request: &HttpRequest) -> Result<AuthenticatedUser, ApiError> {
+    let claim = require_claim(request)?;
     check_body(&claim, &[])?;
-    check_time(node, &claim)?;
-    authenticated(node, request, claim).await
+    check_timestamp(node, &claim)?;
+    authenticate(node, request, claim).await
 }
 
-async fn check_and_parse<T: DeserializeOwned>(
+async fn verify_and_parse<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
     body: &body_limits::SmallBytes,
-    claim: Claim,
-) -> Result<(Authenticated, T), Refusal> {
+    claim: SignatureClaim,
+) -> Result<(AuthenticatedUser, T), ApiError> {
     check_body(&claim, &body.0)?;
     // Check the signature before parsing the body.
-    let signer = authenticated(node, request, claim).await?;
-    Ok((signer, json(&body.0)?))
+    let signer = authenticate(node, request, claim).await?;
+    Ok((signer, parse_json(&body.0)?))
 }
 
 /// Verifies the signature and returns the signer.
-pub async fn authenticated(
+pub async fn authenticate(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    claim: Claim,
-) -> Result<Authenticated, Refusal> {
+    claim: SignatureClaim,
+) -> Result<AuthenticatedUser, ApiError> {
     // If the listener requires authentication on every route, `access::authorize` has already verified the signature.
-    let known = request.extensions().get::<Authenticated>().copied();
-    match known {
+    let cached = request.extensions().get::<AuthenticatedUser>().copied();
+    match cached {
         Some(signer) => Ok(signer),
         None => Ok(node.rights.authenticate(claim).await?),
     }
@@ -123,26 +124,26 @@ pub async fn authenticated(
 
 /// Rejects a signature whose timestamp is too far from the current time. Used for requests that create no log entry to
 /// compare it with.
-pub fn check_time(node: &web::Data<Node>, claim: &Claim) -> Result<(), Refusal> {
-    let (at, now) = (claim.authorization.at.0, node.rights.date().0);
-    if at.abs_diff(now) <= SIGNED_WITHIN_MS {
+pub fn check_timestamp(node: &web::Data<Node>, claim: &SignatureClaim) -> Result<(), ApiError> {
+    let (signed_at, now) = (claim.authorization.at.0, node.rights.date().0);
+    if signed_at.abs_diff(now) <= MAX_SIGNATURE_SKEW_MS {
         return Ok(());
     }
-    let why = RefusedWhy::NotOfThisTime { now_unix_ms: now };
-    Err(Refusal::new(ProblemCode::SignatureRefused, why.to_string()))
+    let error = LedgerError::NotOfThisTime { now_unix_ms: now };
+    Err(ApiError::new(ProblemCode::SignatureRefused, error.to_string()))
 }
 
 /// Parses a JSON request body.
-pub fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(|error| {
-        Refusal::new(ProblemCode::BadRequest, format!("the body is not what this route takes: {error}"))
+        ApiError::new(ProblemCode::BadRequest, format!("the body is not what this route takes: {error}"))
     })
 }
 
 /// Decodes a base64 image header and pairs it with the request's signer.
-pub fn signed_header(signer: Authenticated, header: &str) -> Result<SignedHeader, Refusal> {
+pub fn decode_signed_header(signer: AuthenticatedUser, header: &str) -> Result<SignedHeader, ApiError> {
     let header = BASE64_STANDARD.decode(header).map_err(|error| {
-        Refusal::new(ProblemCode::BadRequest, format!("the header of the image is not base64: {error}"))
+        ApiError::new(ProblemCode::BadRequest, format!("the header of the image is not base64: {error}"))
     })?;
     Ok(SignedHeader { signer, header })
 }

@@ -21,30 +21,30 @@ use image_cloud_base::protocol::{backup, job, membership, sharing};
 
 use super::admin_token::TokenFile;
 use super::auth;
-use super::error::Refusal;
+use super::error::ApiError;
 use crate::services::Node;
 
 /// The credentials that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
+pub enum RequiredAuth {
     /// No credentials, on any listener.
-    Nothing,
+    Public,
     /// No credentials on loopback, otherwise the admin token.
-    TokenElsewhere,
+    TokenIfRemote,
     /// No credentials on loopback, otherwise the admin token or the read-only token.
-    LookElsewhere,
+    ReadTokenIfRemote,
     /// No credentials on loopback, otherwise a user's signature or the admin token.
-    SignatureElsewhere,
+    SignatureIfRemote,
     /// A user's signature, verified by the handler.
     Signature,
     /// The admin token.
     Token,
 }
 
-impl Needs {
+impl RequiredAuth {
     /// Whether a user's signature is sufficient on any listener.
-    pub const fn is_for_users(self) -> bool {
-        matches!(self, Needs::Signature | Needs::SignatureElsewhere)
+    pub const fn accepts_signature(self) -> bool {
+        matches!(self, RequiredAuth::Signature | RequiredAuth::SignatureIfRemote)
     }
 }
 
@@ -61,7 +61,7 @@ pub enum Verifier {
 
 /// Access control settings of a listener.
 #[derive(Clone, Debug)]
-pub struct Access {
+pub struct AccessPolicy {
     /// The cluster name from the CA certificate.
     pub cluster: String,
     pub token: Arc<TokenFile>,
@@ -70,7 +70,7 @@ pub struct Access {
     /// Whether every non-public route requires a token or a user's signature. If false, only admin routes require the
     /// token.
     pub every_call: bool,
-    /// Allowed `Host` header values, in addition to IP addresses and `localhost`.
+    /// Allowed `HostInfo` header values, in addition to IP addresses and `localhost`.
     pub hosts: Vec<String>,
     /// The LAN addresses on which this machine's nodes also listen.
     pub home: Vec<IpAddr>,
@@ -78,60 +78,61 @@ pub struct Access {
     pub authority: Fingerprint,
 }
 
-impl Access {
-    /// Wraps a route in the middleware that enforces `needs`.
-    pub(super) fn protect(&self, route: Route, needs: Needs, verifier: Verifier) -> Route {
-        match needs {
-            Needs::Token => route.wrap(from_fn(administrators_only)),
-            _ if needs == Needs::Nothing || verifier == Verifier::Handler || !self.every_call => route,
+impl AccessPolicy {
+    /// Wraps a route in the middleware that enforces `required`.
+    pub(super) fn protect(&self, route: Route, required: RequiredAuth, verifier: Verifier) -> Route {
+        match required {
+            RequiredAuth::Token => route.wrap(from_fn(require_admin)),
+            _ if required == RequiredAuth::Public || verifier == Verifier::Handler || !self.every_call => route,
             _ => route.wrap(from_fn(move |request: ServiceRequest, next: Next<_>| async move {
-                match authorize(&request, needs, verifier).await {
+                match authorize(&request, required, verifier).await {
                     Ok(()) => next.call(request).await,
-                    Err(refusal) => Ok(request.error_response(refusal)),
+                    Err(error) => Ok(request.error_response(error)),
                 }
             })),
         }
     }
 
-    fn is_let_in(&self, shown: &str, needs: Needs) -> bool {
+    fn is_valid_token(&self, credentials: &str, required: RequiredAuth) -> bool {
         let token = self.token.token();
-        token.is(shown) || needs == Needs::LookElsewhere && token.for_looking().is(shown)
+        token.matches(credentials)
+            || required == RequiredAuth::ReadTokenIfRemote && token.to_read_only().matches(credentials)
     }
 
     /// Rejects a request that lacks a valid token.
-    pub(super) fn check(&self, request: &HttpRequest, needs: Needs) -> Result<(), Refusal> {
+    pub(super) fn check(&self, request: &HttpRequest, required: RequiredAuth) -> Result<(), ApiError> {
         let file = &self.token_file;
-        match shown_token(request) {
-            Some((token, _)) if self.is_let_in(token.trim(), needs) => Ok(()),
-            Some((_, if_wrong)) => {
+        match extract_token(request) {
+            Some((token, _)) if self.is_valid_token(token.trim(), required) => Ok(()),
+            Some((_, error_code)) => {
                 if let Some(node) = request.app_data::<web::Data<Node>>() {
-                    node.shared.tell_of_refusal(caller_of(request));
+                    node.shared.record_auth_failure(peer_ip(request));
                 }
                 let detail = format!(
                     "this is not the admin token of this cluster, which is in {file}: pass that file with --admin-token-file"
                 );
-                Err(Refusal::new(if_wrong, detail))
+                Err(ApiError::new(error_code, detail))
             }
-            None if needs.is_for_users() => {
+            None if required.accepts_signature() => {
                 let detail = format!(
                     "this call needs a user's signature or the cluster's admin token: sign as a user of this cluster, as `client encrypt \
                      --owner NAME` and `client label --user NAME` do, or pass the token's file, {file}, with --admin-token-file"
                 );
-                Err(Refusal::new(ProblemCode::Unauthorized, detail))
+                Err(ApiError::new(ProblemCode::Unauthorized, detail))
             }
-            None if needs == Needs::LookElsewhere => {
+            None if required == RequiredAuth::ReadTokenIfRemote => {
                 let detail = format!(
                     "this call needs a token: `client invite --read-only` prints one that can only look; or pass the admin token's file, {file}, \
                      with --admin-token-file"
                 );
-                Err(Refusal::new(ProblemCode::Unauthorized, detail))
+                Err(ApiError::new(ProblemCode::Unauthorized, detail))
             }
             None => {
                 let detail = format!(
                     "this call needs the cluster's admin token: pass its file, {file}, with --admin-token-file; \
                      with curl: -H \"Authorization: Bearer $(cat {file})\""
                 );
-                Err(Refusal::new(ProblemCode::Unauthorized, detail))
+                Err(ApiError::new(ProblemCode::Unauthorized, detail))
             }
         }
     }
@@ -139,43 +140,43 @@ impl Access {
 
 /// Extracts the bearer token or the Basic auth password. Also returns the error code for an invalid token, which
 /// depends on the scheme because browsers prompt again only after a 401.
-fn shown_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
-    let (scheme, shown) = request.headers().get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+fn extract_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
+    let (scheme, credentials) = request.headers().get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Some((shown.to_owned(), ProblemCode::Forbidden));
+        return Some((credentials.to_owned(), ProblemCode::Forbidden));
     }
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
     }
-    let decoded = String::from_utf8(BASE64_STANDARD.decode(shown.trim()).ok()?).ok()?;
+    let decoded = String::from_utf8(BASE64_STANDARD.decode(credentials.trim()).ok()?).ok()?;
     decoded.split_once(':').map(|(_, password)| (password.to_owned(), ProblemCode::Unauthorized))
 }
 
 /// Middleware for admin routes: rejects requests without the admin token.
-async fn administrators_only(
-    access: web::Data<Access>,
+async fn require_admin(
+    access: web::Data<AccessPolicy>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
     let node = request.app_data::<web::Data<Node>>().cloned();
-    let (what, from) = (deed(&request), caller_of(request.request()));
-    match access.check(request.request(), Needs::Token) {
+    let (action, client_ip) = (describe_action(&request), peer_ip(request.request()));
+    match access.check(request.request(), RequiredAuth::Token) {
         Ok(()) => {
             let response = next.call(request).await?;
             if let Some(node) = node.filter(|_| response.status().is_success()) {
-                node.shared.record(log::Level::Info, EventKind::Administered { what, from });
+                node.shared.record(log::Level::Info, EventKind::Administered { what: action, from: client_ip });
             }
             Ok(response.map_into_left_body())
         }
         // Return a response instead of `Err`: `guard` propagates errors with `?` and would not add its headers.
-        Err(refusal) => Ok(request.error_response(refusal).map_into_right_body()),
+        Err(error) => Ok(request.error_response(error).map_into_right_body()),
     }
 }
 
 /// Describes an admin request for the event log.
-fn deed(request: &ServiceRequest) -> String {
+fn describe_action(request: &ServiceRequest) -> String {
     let path = request.match_info().as_str();
-    let what = match path {
+    let action = match path {
         backup::route::BACKUP => "a backup was taken",
         sharing::route::INVITATIONS => "somebody was invited",
         membership::route::MEMBERS => "a change of the members was ordered",
@@ -194,27 +195,27 @@ fn deed(request: &ServiceRequest) -> String {
             None => return format!("{} {path} was called", request.method()),
         },
     };
-    what.to_owned()
+    action.to_owned()
 }
 
-fn caller_of(request: &HttpRequest) -> String {
+fn peer_ip(request: &HttpRequest) -> String {
     request.peer_addr().map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())
 }
 
-/// Requires a token, or a user's signature if `needs` accepts one. If the user is unknown, the node first catches up
+/// Requires a token, or a user's signature if `required` accepts one. If the user is unknown, the node first catches up
 /// with the leader.
-async fn authorize(request: &ServiceRequest, needs: Needs, verifier: Verifier) -> Result<(), Refusal> {
-    let access = request.app_data::<web::Data<Access>>();
-    let access = access.ok_or_else(|| Refusal::new(ProblemCode::Internal, "the server has no access settings"))?;
-    match (auth::claim(request.request())?, request.app_data::<web::Data<Node>>()) {
-        (Some(claim), Some(node)) if needs.is_for_users() => {
+async fn authorize(request: &ServiceRequest, required: RequiredAuth, verifier: Verifier) -> Result<(), ApiError> {
+    let access = request.app_data::<web::Data<AccessPolicy>>();
+    let access = access.ok_or_else(|| ApiError::new(ProblemCode::Internal, "the server has no access settings"))?;
+    match (auth::parse_claim(request.request())?, request.app_data::<web::Data<Node>>()) {
+        (Some(claim), Some(node)) if required.accepts_signature() => {
             if verifier == Verifier::Middleware {
-                auth::check_time(node, &claim)?;
+                auth::check_timestamp(node, &claim)?;
             }
             let signer = node.rights.authenticate(claim).await?;
             request.extensions_mut().insert(signer);
             Ok(())
         }
-        _ => access.check(request.request(), needs),
+        _ => access.check(request.request(), required),
     }
 }

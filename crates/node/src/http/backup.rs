@@ -9,20 +9,20 @@ use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use tokio::sync::Semaphore;
 
 use super::chunked_body;
-use super::error::Refusal;
-use super::openapi_errors::OfBackups;
+use super::error::ApiError;
+use super::openapi_errors::BackupErrors;
 use crate::services::Node;
-use crate::services::backup::{self, Backup};
+use crate::services::backup::{self, BackupStream};
 
 /// `Retry-After` value while another backup is in progress, in milliseconds.
-const PAUSE_MS: u64 = 1000;
+const RETRY_AFTER_MS: u64 = 1000;
 
 /// Allows one backup at a time, because each occupies a CPU core and holds a snapshot of the state in memory.
-pub struct Turn(Arc<Semaphore>);
+pub struct BackupLimiter(Arc<Semaphore>);
 
-impl Default for Turn {
+impl Default for BackupLimiter {
     fn default() -> Self {
-        Turn(Arc::new(Semaphore::new(1)))
+        BackupLimiter(Arc::new(Semaphore::new(1)))
     }
 }
 
@@ -32,19 +32,19 @@ impl Default for Turn {
 /// `cloud-node restore`.
 #[utoipa::path(get, path = route::BACKUP, operation_id = "backup", tag = "cluster", security(("admin_token" = [])),
     responses((status = 200, description = "A file that ends with a hash of all before it", body = [u8],
-        content_type = "application/octet-stream"), OfBackups))]
+        content_type = "application/octet-stream"), BackupErrors))]
 pub async fn backup(
     node: web::Data<Node>,
-    turn: web::Data<Turn>,
+    limiter: web::Data<BackupLimiter>,
     request: HttpRequest,
-) -> Result<HttpResponse, Refusal> {
-    let Ok(turn) = turn.0.clone().try_acquire_owned() else {
+) -> Result<HttpResponse, ApiError> {
+    let Ok(permit) = limiter.0.clone().try_acquire_owned() else {
         let detail = "another backup is on its way from this node: try again, or at another node";
-        return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(PAUSE_MS).into());
+        return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
-    let pieces = backup::make(&node).await?;
+    let chunks = backup::start_backup(&node).await?;
     // The stream holds the permit until the last chunk is sent or the client disconnects.
-    let next = |(mut pieces, turn): (Backup, _)| async { Some((pieces.next().await?, (pieces, turn))) };
-    let pieces = stream::unfold((pieces, turn), next);
-    Ok(chunked_body::stream("application/octet-stream", pieces, &request))
+    let next = |(mut chunks, permit): (BackupStream, _)| async { Some((chunks.next().await?, (chunks, permit))) };
+    let chunks = stream::unfold((chunks, permit), next);
+    Ok(chunked_body::stream("application/octet-stream", chunks, &request))
 }

@@ -11,67 +11,67 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::blobs::{FileHash, KeptFile, route};
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash, route};
 use image_cloud_base::protocol::problem::ProblemCode;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::auth;
-use super::error::Refusal;
-use super::openapi_errors::{OfKeptReads, OfKeptWrites};
-use crate::services::{Arriving, Node, Turn, refused};
+use super::error::ApiError;
+use super::openapi_errors::{BlobReadErrors, BlobWriteErrors};
+use crate::services::{BlobWriter, Node, Permit, store_problem};
 
 /// Idle timeout for uploads. A photo can take a long time on a slow network, so the total time is limited only by the
 /// connection age (`http.connection_s`).
-const SILENCE: Duration = Duration::from_secs(30);
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Read size when streaming a blob.
-const PIECE: usize = 256 << 10;
+const CHUNK_SIZE: usize = 256 << 10;
 
 /// Store an image in the cluster
 ///
 /// The body is an encrypted image, encrypted a second time with a key that only the caller holds, optionally followed
 /// by its preview. `Content-Length` is required. The response is sent once a majority of the nodes have stored it on
 /// disk. Unless an offer references it within an hour, it is quarantined and later deleted.
-#[utoipa::path(put, path = route::KEPT, operation_id = "kept_put", tag = "letters",
+#[utoipa::path(put, path = route::BLOBS, operation_id = "kept_put", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = KeptFile), OfKeptWrites))]
-pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload) -> Result<HttpResponse, Refusal> {
-    let claim = auth::required_claim(&request)?;
-    auth::check_time(&node, &claim)?;
+    responses((status = 200, description = "On the disks of a majority", body = BlobRef), BlobWriteErrors))]
+pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload) -> Result<HttpResponse, ApiError> {
+    let claim = auth::require_claim(&request)?;
+    auth::check_timestamp(&node, &claim)?;
     // The signature covers the body hash, which is also the blob's content address.
     let hash = FileHash(claim.authorization.body.0);
-    auth::authenticated(&node, &request, claim).await?;
+    auth::authenticate(&node, &request, claim).await?;
     let bytes = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let bytes = bytes.ok_or_else(|| Refusal::new(ProblemCode::BadRequest, "send the file with its Content-Length"))?;
-    let file = KeptFile { hash, bytes };
-    let (arriving, _turn) = node.kept.begin(file).await?;
-    receive(arriving, body).await?;
-    node.kept.spread(file).await?;
-    Ok(HttpResponse::Ok().json(file))
+    let bytes = bytes.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "send the file with its Content-Length"))?;
+    let blob = BlobRef { hash, bytes };
+    let (writer, _permit) = node.kept.start_upload(blob).await?;
+    receive_body(writer, body).await?;
+    node.kept.replicate(blob).await?;
+    Ok(HttpResponse::Ok().json(blob))
 }
 
-/// Writes the body to `arriving`. `None` means that the node already has the blob, so the body is discarded.
-async fn receive(mut arriving: Option<Arriving>, mut body: web::Payload) -> Result<(), Refusal> {
+/// Writes the body to `writer`. `None` means that the node already has the blob, so the body is discarded.
+async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) -> Result<(), ApiError> {
     loop {
-        let piece = timeout(SILENCE, body.next()).await.map_err(|_| {
-            let detail = format!("nothing has come for {} s: send the file again", SILENCE.as_secs());
-            Refusal::new(ProblemCode::TooSlow, detail)
+        let chunk = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await.map_err(|_| {
+            let detail = format!("nothing has come for {} s: send the file again", UPLOAD_IDLE_TIMEOUT.as_secs());
+            ApiError::new(ProblemCode::TooSlow, detail)
         })?;
-        match piece {
-            Some(Ok(piece)) => {
-                if let Some(arriving) = &mut arriving {
-                    arriving.add(&piece).await.map_err(refused)?;
+        match chunk {
+            Some(Ok(chunk)) => {
+                if let Some(writer) = &mut writer {
+                    writer.write_chunk(&chunk).await.map_err(store_problem)?;
                 }
             }
-            Some(Err(error)) => return Err(Refusal::new(ProblemCode::BadRequest, error.to_string())),
+            Some(Err(error)) => return Err(ApiError::new(ProblemCode::BadRequest, error.to_string())),
             None => break,
         }
     }
-    if let Some(arriving) = arriving {
-        arriving.finish().await.map_err(refused)?;
+    if let Some(writer) = writer {
+        writer.finish().await.map_err(store_problem)?;
     }
     Ok(())
 }
@@ -79,7 +79,7 @@ async fn receive(mut arriving: Option<Arriving>, mut body: web::Payload) -> Resu
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct KeptQuery {
+pub struct BlobQuery {
     /// Number of an offer sent or received by the caller, or of one of the caller's share links.
     letter: u64,
     /// Byte offset to start from.
@@ -90,42 +90,42 @@ pub struct KeptQuery {
 /// Download the stored image of an offer, or the image list of a share link
 ///
 /// The image is still encrypted twice. The offer contains the outer key, encrypted for its recipient.
-#[utoipa::path(get, path = route::KEPT, operation_id = "kept_get", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request"), KeptQuery),
+#[utoipa::path(get, path = route::BLOBS, operation_id = "kept_get", tag = "letters",
+    params(("idempotency-key" = RequestId, Header, description = "Of this request"), BlobQuery),
     security(("signature" = [])),
     responses((status = 200, description = "The file from that byte on", body = [u8], content_type = "application/octet-stream"),
-        OfKeptReads))]
+        BlobReadErrors))]
 pub async fn get(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<KeptQuery>,
-) -> Result<HttpResponse, Refusal> {
-    let signer = auth::signed_read(&node, &request).await?;
-    let KeptQuery { letter, from } = query.into_inner();
-    let (mut there, file, turn) = node.kept.open(signer.user, letter).await?;
-    let Some(rest) = file.bytes.checked_sub(from) else {
-        return Err(Refusal::new(ProblemCode::BadRequest, format!("from={from}: the file has {} bytes", file.bytes)));
+    query: web::Query<BlobQuery>,
+) -> Result<HttpResponse, ApiError> {
+    let signer = auth::authenticate_read(&node, &request).await?;
+    let BlobQuery { letter, from } = query.into_inner();
+    let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
+    let Some(remaining) = blob.bytes.checked_sub(from) else {
+        return Err(ApiError::new(ProblemCode::BadRequest, format!("from={from}: the file has {} bytes", blob.bytes)));
     };
-    let sought = there.seek(SeekFrom::Start(from));
-    sought.map_err(|error| Refusal::new(ProblemCode::Internal, format!("cannot read the picture: {error}")))?;
-    let body = SizedStream::new(rest, pieces(there, node.into_inner(), turn));
+    let seek_result = file.seek(SeekFrom::Start(from));
+    seek_result.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the picture: {error}")))?;
+    let body = SizedStream::new(remaining, stream_file(file, node.into_inner(), permit));
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
 }
 
 /// Streams a file, aborting if the node fails. The file was just verified, so it is in the page cache and reads do not
 /// block this thread.
-pub fn pieces(file: File, node: Arc<Node>, turn: Turn) -> impl Stream<Item = io::Result<Bytes>> {
+pub fn stream_file(file: File, node: Arc<Node>, permit: Permit) -> impl Stream<Item = io::Result<Bytes>> {
     let failures = node.shared.failures();
-    stream::try_unfold((file, turn), move |(mut file, turn)| {
+    stream::try_unfold((file, permit), move |(mut file, permit)| {
         let has_failed = node.shared.failures() != failures;
         async move {
             if has_failed {
                 return Err(io::Error::other("the node failed meanwhile"));
             }
-            let mut piece = vec![0; PIECE];
-            let read = file.read(&mut piece)?;
-            piece.truncate(read);
-            Ok((read > 0).then(|| (Bytes::from(piece), (file, turn))))
+            let mut chunk = vec![0; CHUNK_SIZE];
+            let length = file.read(&mut chunk)?;
+            chunk.truncate(length);
+            Ok((length > 0).then(|| (Bytes::from(chunk), (file, permit))))
         }
     })
 }

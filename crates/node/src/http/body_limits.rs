@@ -18,64 +18,64 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::error::{self, Refusal};
-use crate::services::{Limits, Node};
+use super::error::{self, ApiError};
+use crate::services::{Node, RequestLimits};
 
 /// Limits for draining the body of a rejected request. A longer or slower body closes the connection.
-pub const DRAIN_BYTES: usize = 64 << 10;
-const DRAIN_TIME: Duration = Duration::from_secs(1);
+pub const MAX_DRAIN_BYTES: usize = 64 << 10;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Memory budget for all in-flight request bodies: 64 MiB. Large responses have a separate budget of the same size.
-const ALL_BODIES_BYTES: u32 = 64 << 20;
+const MAX_BUFFERED_BYTES: u32 = 64 << 20;
 
 /// `Retry-After` value when a budget is exhausted, in milliseconds.
-const FULL_PAUSE_MS: u64 = 100;
+const RETRY_AFTER_MS: u64 = 100;
 
 /// Maximum size of a small body, such as a node command or an announcement. Small bodies are exempt from the memory
 /// budget, so an overloaded node still accepts commands.
-const SMALL_BYTES: usize = 64 << 10;
+const MAX_SMALL_BODY_BYTES: usize = 64 << 10;
 
-/// Base timeout for reading a body. [`LEAST_RATE`] extends it in proportion to the body size.
-const START_TIME: Duration = Duration::from_secs(2);
+/// Base timeout for reading a body. [`MIN_UPLOAD_RATE`] extends it in proportion to the body size.
+const BASE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum upload rate in bytes per second, so that slow clients cannot hog the memory budget.
-const LEAST_RATE: usize = 64 << 10;
+const MIN_UPLOAD_RATE: usize = 64 << 10;
 
 /// Memory budgets for request bodies and large responses.
-pub struct BodyMemory {
-    arriving: Arc<Semaphore>,
-    leaving: Arc<Semaphore>,
+pub struct BodyBudget {
+    requests: Arc<Semaphore>,
+    responses: Arc<Semaphore>,
 }
 
-impl Default for BodyMemory {
+impl Default for BodyBudget {
     fn default() -> Self {
-        let all = || Arc::new(Semaphore::new(ALL_BODIES_BYTES as usize));
-        BodyMemory { arriving: all(), leaving: all() }
+        let new_pool = || Arc::new(Semaphore::new(MAX_BUFFERED_BYTES as usize));
+        BodyBudget { requests: new_pool(), responses: new_pool() }
     }
 }
 
-impl BodyMemory {
+impl BodyBudget {
     /// Reserves memory for a response, which a slow client may hold for a long time.
     ///
     /// # Errors
     /// Returns `Overloaded` if the budget is exhausted.
-    pub fn leaving(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
-        let bytes = bytes.clamp(1, ALL_BODIES_BYTES as usize) as u32;
-        self.leaving.clone().try_acquire_many_owned(bytes).map_err(|_| {
+    pub fn reserve_response(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+        let bytes = bytes.clamp(1, MAX_BUFFERED_BYTES as usize) as u32;
+        self.responses.clone().try_acquire_many_owned(bytes).map_err(|_| {
             let detail = "too many large answers are on their way to slow readers: try again, or at another node";
-            Problem::new(ProblemCode::Overloaded, detail).retry_after(FULL_PAUSE_MS).into()
+            Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
 
-    fn reserve(&self, request: &HttpRequest, limit: usize) -> Result<OwnedSemaphorePermit, Refusal> {
-        let announced =
+    fn reserve_request(&self, request: &HttpRequest, limit: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+        let content_length =
             request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         // A chunked body can have any length up to the limit. A larger `Content-Length` is rejected later by the size
         // check.
-        let bytes = announced.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
-        self.arriving.clone().try_acquire_many_owned(bytes).map_err(|_| {
+        let bytes = content_length.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
+        self.requests.clone().try_acquire_many_owned(bytes).map_err(|_| {
             let detail = "too many large requests arrive at the same time: nothing was done, try again";
-            Problem::new(ProblemCode::Overloaded, detail).retry_after(FULL_PAUSE_MS).into()
+            Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
 }
@@ -97,15 +97,15 @@ impl<T: DeserializeOwned + 'static> FromRequest for Json<T> {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let upload_time = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
+        let upload_timeout = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
         // Ignore the content type, because `curl -d` always sends a form type.
-        let body = JsonBody::new(request, payload, None, false).limit(SMALL_BYTES);
+        let body = JsonBody::new(request, payload, None, false).limit(MAX_SMALL_BODY_BYTES);
         let request = request.clone();
         async move {
-            let limit = time_for(SMALL_BYTES, upload_time.unwrap_or(START_TIME));
-            match timeout(limit, body).await {
-                Ok(body) => body.map(Json).map_err(|error| error::bad_json(error, &request)),
-                Err(_) => Err(too_slow(limit).into()),
+            let read_timeout = body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout.unwrap_or(BASE_READ_TIMEOUT));
+            match timeout(read_timeout, body).await {
+                Ok(body) => body.map(Json).map_err(|error| error::json_error(error, &request)),
+                Err(_) => Err(timeout_error(read_timeout).into()),
             }
         }
         .boxed_local()
@@ -117,15 +117,15 @@ impl FromRequest for SmallBytes {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let upload_time = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
+        let upload_timeout = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
         let body = web::Payload::from_request(request, payload).into_inner();
         async move {
-            let body = body?.to_bytes_limited(SMALL_BYTES);
-            let limit = time_for(SMALL_BYTES, upload_time.unwrap_or(START_TIME));
-            match timeout(limit, body).await {
+            let body = body?.to_bytes_limited(MAX_SMALL_BODY_BYTES);
+            let read_timeout = body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout.unwrap_or(BASE_READ_TIMEOUT));
+            match timeout(read_timeout, body).await {
                 Ok(Ok(body)) => body.map(SmallBytes),
-                Ok(Err(_)) => Err(error::bad_body(&PayloadError::Overflow, SMALL_BYTES).into()),
-                Err(_) => Err(too_slow(limit).into()),
+                Ok(Err(_)) => Err(error::payload_error(&PayloadError::Overflow, MAX_SMALL_BODY_BYTES).into()),
+                Err(_) => Err(timeout_error(read_timeout).into()),
             }
         }
         .boxed_local()
@@ -137,7 +137,7 @@ impl<T: DeserializeOwned + 'static> FromRequest for LargeJson<T> {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let body = arriving::<web::Json<T>>(request, payload, Limits::json_bytes);
+        let body = read_large_body::<web::Json<T>>(request, payload, RequestLimits::json_bytes);
         async move { Ok(LargeJson(body?.await?.into_inner())) }.boxed_local()
     }
 }
@@ -147,7 +147,7 @@ impl FromRequest for LargeBytes {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let body = arriving::<web::Bytes>(request, payload, Limits::request_bytes);
+        let body = read_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
         // Copy the body, or it would pin its receive buffer of at least 8 KiB for its whole lifetime.
         async move { Ok(LargeBytes(bytes::Bytes::copy_from_slice(&body?.await?))) }.boxed_local()
     }
@@ -157,7 +157,7 @@ impl FromRequest for LargeBytes {
 pub async fn drain(mut body: web::Payload) {
     let read = async {
         let mut length = 0;
-        while length <= DRAIN_BYTES
+        while length <= MAX_DRAIN_BYTES
             && let Some(Ok(chunk)) = body.next().await
         {
             length += chunk.len();
@@ -165,56 +165,56 @@ pub async fn drain(mut body: web::Payload) {
     };
     // If unread data remains, actix-web closes the connection. For a chunked body, it keeps reading until the
     // connection's deadline (`server.rs`).
-    let _ = timeout(DRAIN_TIME, read).await;
+    let _ = timeout(DRAIN_TIMEOUT, read).await;
 }
 
 /// Reserves memory for a body and reads it. The reservation is released once the body is complete.
-fn arriving<T>(
+fn read_large_body<T>(
     request: &HttpRequest,
     payload: &mut Payload,
-    limit: fn(&Limits) -> usize,
+    limit: fn(&RequestLimits) -> usize,
 ) -> Result<impl Future<Output = Result<T, Error>> + use<T>, Error>
 where
     T: FromRequest,
     T::Future: 'static,
 {
-    let (Some(node), Some(memory)) =
-        (request.app_data::<web::Data<Node>>(), request.app_data::<web::Data<BodyMemory>>())
+    let (Some(node), Some(budget)) =
+        (request.app_data::<web::Data<Node>>(), request.app_data::<web::Data<BodyBudget>>())
     else {
-        return Err(Refusal::new(ProblemCode::Internal, "the server was put together without its node").into());
+        return Err(ApiError::new(ProblemCode::Internal, "the server was put together without its node").into());
     };
     let limits = node.limits;
     let bytes = limit(&limits);
-    let permit = memory.reserve(request, bytes)?;
-    let limit = time_for(permit.num_permits(), limits.upload_time);
+    let permit = budget.reserve_request(request, bytes)?;
+    let read_timeout = body_timeout(permit.num_permits(), limits.upload_time);
     let body = T::from_request(request, payload);
     Ok(async move {
         let _permit = permit;
-        let Ok(body) = timeout(limit, body).await else {
-            return Err(too_slow(limit).into());
+        let Ok(body) = timeout(read_timeout, body).await else {
+            return Err(timeout_error(read_timeout).into());
         };
         body.map_err(|error| {
             let error = error.into();
             match error.as_error::<PayloadError>() {
-                Some(fault) => error::bad_body(fault, bytes).into(),
+                Some(payload_error) => error::payload_error(payload_error, bytes).into(),
                 None => error,
             }
         })
     })
 }
 
-/// Returns the read timeout for a body of this size, capped at `upload_time`.
-fn time_for(bytes: usize, upload_time: Duration) -> Duration {
-    (START_TIME + Duration::from_secs_f64(bytes as f64 / LEAST_RATE as f64)).min(upload_time)
+/// Returns the read timeout for a body of this size, capped at `upload_timeout`.
+fn body_timeout(bytes: usize, upload_timeout: Duration) -> Duration {
+    (BASE_READ_TIMEOUT + Duration::from_secs_f64(bytes as f64 / MIN_UPLOAD_RATE as f64)).min(upload_timeout)
 }
 
-fn too_slow(limit: Duration) -> Refusal {
+fn timeout_error(read_timeout: Duration) -> ApiError {
     let detail = format!(
         "the body took longer than {} s: it must arrive at {} KiB/s at least, within http.upload_s",
-        limit.as_secs_f64(),
-        LEAST_RATE >> 10
+        read_timeout.as_secs_f64(),
+        MIN_UPLOAD_RATE >> 10
     );
-    Refusal::new(ProblemCode::TooSlow, detail)
+    ApiError::new(ProblemCode::TooSlow, detail)
 }
 
 #[cfg(test)]
@@ -222,10 +222,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_larger_body_may_take_longer_up_to_the_upload_time() {
-        let upload_time = Duration::from_secs(30);
+    fn timeout_grows_with_body_size_up_to_upload_timeout() {
+        let upload_timeout = Duration::from_secs(30);
         for (bytes, seconds) in [(1, 2), (64 << 10, 3), (1 << 20, 18), (4 << 20, 30)] {
-            assert_eq!(time_for(bytes, upload_time).as_secs(), seconds, "{bytes}");
+            assert_eq!(body_timeout(bytes, upload_timeout).as_secs(), seconds, "{bytes}");
         }
     }
 }

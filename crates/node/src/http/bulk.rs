@@ -6,27 +6,27 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use futures::future::{OptionFuture, join};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{
-    BatchOperation, Bulk, BulkAnswer, BulkAnswers, BulkRequest, Item, OPERATIONS_LIMIT, route,
+    BatchOperation, BulkBody, BulkRequest, BulkResponse, BulkResult, KvItem, MAX_OPERATIONS, route,
 };
-use image_cloud_base::protocol::ledger::Write;
+use image_cloud_base::protocol::ledger::WriteCommand;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::time::now;
 
 use super::body_limits::LargeJson;
-use super::error::Refusal;
-use super::openapi_errors::OfCommands;
-use super::request_metrics::{Kind, Measured};
+use super::error::ApiError;
+use super::openapi_errors::CommandErrors;
+use super::request_metrics::{RequestKind, RequestMetrics};
 use super::{chunked_body, kv};
-use crate::services::{Limits, Node, Question};
+use crate::services::{KvQuery, Node, RequestLimits};
 
 /// Maximum total size of the values in one response: 2 MiB, which exceeds the largest single value.
-const VALUES_BYTES: usize = 2 << 20;
+const MAX_RESPONSE_VALUE_BYTES: usize = 2 << 20;
 
 /// A bulk item after validation. The writes themselves are collected separately.
-enum Checked {
+enum ValidatedRequest {
     Read { key: String, stale: bool },
     Write(RequestId),
-    Refused(Kind, Problem),
+    Rejected(RequestKind, Problem),
 }
 
 /// Run several independent requests
@@ -34,96 +34,105 @@ enum Checked {
 /// For clients with many concurrent requests. The requests run concurrently as if sent separately, so some may fail
 /// while others succeed. The response is sent when the slowest one completes. The writes together are subject to the
 /// size limit of a single request, and the values read are limited to 2 MiB in total.
-#[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = Bulk,
-    responses((status = 200, description = "What came of each request", body = BulkAnswers), OfCommands))]
+#[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = BulkBody,
+    responses((status = 200, description = "What came of each request", body = BulkResponse), CommandErrors))]
 pub async fn bulk(
     node: web::Data<Node>,
-    measured: web::Data<Measured>,
+    metrics: web::Data<RequestMetrics>,
     request: HttpRequest,
-    body: LargeJson<Bulk>,
-) -> Result<HttpResponse, Refusal> {
-    let begun = now();
+    body: LargeJson<BulkBody>,
+) -> Result<HttpResponse, ApiError> {
+    let start = now();
     let requests = body.0.requests;
-    if requests.is_empty() || requests.len() > OPERATIONS_LIMIT {
-        let detail = format!("{} requests in one message, 1 to {OPERATIONS_LIMIT} are allowed", requests.len());
-        return Err(Refusal::new(ProblemCode::BadRequest, detail));
+    if requests.is_empty() || requests.len() > MAX_OPERATIONS {
+        let detail = format!("{} requests in one message, 1 to {MAX_OPERATIONS} are allowed", requests.len());
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let mut writes = Vec::new();
-    let check = |request| match request {
+    let validate = |request| match request {
         BulkRequest::Read { key, stale } => match kv::check_key(key.as_bytes(), &node.limits) {
-            Ok(()) => Checked::Read { key, stale },
-            Err(Refusal(problem)) => Checked::Refused(Kind::Read, problem),
+            Ok(()) => ValidatedRequest::Read { key, stale },
+            Err(ApiError(problem)) => ValidatedRequest::Rejected(RequestKind::Read, problem),
         },
-        BulkRequest::Write { id, operations } => match write_of(id, operations, &node.limits) {
+        BulkRequest::Write { id, operations } => match build_write(id, operations, &node.limits) {
             Ok(write) => {
                 writes.push(write);
-                Checked::Write(id)
+                ValidatedRequest::Write(id)
             }
-            Err(Refusal(problem)) => Checked::Refused(Kind::Write, problem),
+            Err(ApiError(problem)) => ValidatedRequest::Rejected(RequestKind::Write, problem),
         },
     };
-    let requests: Vec<Checked> = requests.into_iter().map(check).collect();
-    kv::check_size(writes.iter().map(Write::size_bytes).sum(), &node.limits)?;
+    let requests: Vec<ValidatedRequest> = requests.into_iter().map(validate).collect();
+    kv::check_size(writes.iter().map(WriteCommand::size_bytes).sum(), &node.limits)?;
     let has_writes = !writes.is_empty();
-    let asks_leader = requests.iter().any(|request| matches!(request, Checked::Read { stale: false, .. }));
-    let barrier = OptionFuture::from(asks_leader.then(|| node.ledger.read_barrier()));
-    let (written, barrier) = join(node.ledger.write_each(writes), barrier).await;
+    let needs_barrier = requests.iter().any(|request| matches!(request, ValidatedRequest::Read { stale: false, .. }));
+    let barrier = OptionFuture::from(needs_barrier.then(|| node.ledger.read_barrier()));
+    let (write_results, barrier) = join(node.ledger.write_each(writes), barrier).await;
 
-    let (mut written, mut room) = (written.into_iter(), VALUES_BYTES);
-    let mut answers = Vec::with_capacity(requests.len());
+    let (mut write_results, mut remaining_bytes) = (write_results.into_iter(), MAX_RESPONSE_VALUE_BYTES);
+    let mut responses = Vec::with_capacity(requests.len());
     for request in requests {
-        let (kind, answer) = match request {
-            Checked::Refused(kind, problem) => (kind, Err(problem)),
-            Checked::Write(id) => {
-                let answer = written.next().expect("each write has an outcome");
-                (Kind::Write, answer.and_then(|answer| kv::written(&answer, id)).map(BulkAnswer::Written))
+        let (kind, result) = match request {
+            ValidatedRequest::Rejected(kind, problem) => (kind, Err(problem)),
+            ValidatedRequest::Write(id) => {
+                let result = write_results.next().expect("each write has an outcome");
+                (
+                    RequestKind::Write,
+                    result.and_then(|result| kv::to_write_response(&result, id)).map(BulkResult::Written),
+                )
             }
-            Checked::Read { key, stale } => match &barrier {
-                Some(Err(problem)) if !stale => (Kind::Read, Err(problem.clone())),
-                _ => (Kind::Read, read(&node, key, &mut room).await),
+            ValidatedRequest::Read { key, stale } => match &barrier {
+                Some(Err(problem)) if !stale => (RequestKind::Read, Err(problem.clone())),
+                _ => (RequestKind::Read, read_key(&node, key, &mut remaining_bytes).await),
             },
         };
-        let status = answer.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
-        measured.note(kind, now().since(begun), status.unwrap_or(StatusCode::OK));
-        answers.push(answer.unwrap_or_else(BulkAnswer::Refused));
+        let status = result.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
+        metrics.record(kind, now().since(start), status.unwrap_or(StatusCode::OK));
+        responses.push(result.unwrap_or_else(BulkResult::Refused));
     }
-    if let Some(problem) = unanswered(&answers) {
+    if let Some(problem) = find_retryable_error(&responses) {
         return Err(problem.clone().into());
     }
-    chunked_body::json(&BulkAnswers { answers }, &request).map_err(|refusal| {
-        let detail = format!("{}; writes are done all the same: repeat them with the same ids", refusal.0.detail);
-        if has_writes { Refusal::new(ProblemCode::OutcomeUnknown, detail) } else { refusal }
+    chunked_body::json(&BulkResponse { answers: responses }, &request).map_err(|error| {
+        let detail = format!("{}; writes are done all the same: repeat them with the same ids", error.0.detail);
+        if has_writes { ApiError::new(ProblemCode::OutcomeUnknown, detail) } else { error }
     })
 }
 
 /// Returns an error for the whole bulk request if every item failed and a retry may help, so that the client fails over
 /// to another node.
-fn unanswered(answers: &[BulkAnswer]) -> Option<&Problem> {
-    let mut told = None;
-    for answer in answers {
-        let BulkAnswer::Refused(problem) = answer else { return None };
+fn find_retryable_error(responses: &[BulkResult]) -> Option<&Problem> {
+    let mut retryable = None;
+    for response in responses {
+        let BulkResult::Refused(problem) = response else { return None };
         // An unknown write outcome takes precedence over other errors.
-        if problem.code.is_worth_a_retry() && (told.is_none() || problem.code == ProblemCode::OutcomeUnknown) {
-            told = Some(problem);
+        if problem.code.is_retryable() && (retryable.is_none() || problem.code == ProblemCode::OutcomeUnknown) {
+            retryable = Some(problem);
         }
     }
-    told
+    retryable
 }
 
-fn write_of(id: RequestId, operations: Vec<BatchOperation>, limits: &Limits) -> Result<Write, Refusal> {
-    let operations = kv::operations_of(operations)?;
-    kv::check(&operations, limits)?;
-    Ok(Write::kv(id, operations))
+fn build_write(
+    id: RequestId,
+    operations: Vec<BatchOperation>,
+    limits: &RequestLimits,
+) -> Result<WriteCommand, ApiError> {
+    let operations = kv::parse_operations(operations)?;
+    kv::check_operations(&operations, limits)?;
+    Ok(WriteCommand::kv(id, operations))
 }
 
-/// Reads a key from the local applied state. `room` is the response's remaining budget for values, in bytes.
-async fn read(node: &Node, key: String, room: &mut usize) -> Result<BulkAnswer, Problem> {
-    let found = node.ledger.read(Question::Key(key.into()), true).await?;
-    let item = found.items.into_iter().next();
-    *room = room.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
-        let detail =
-            format!("the values in one answer may have {VALUES_BYTES} bytes: read this key in another request");
-        Problem::new(ProblemCode::TooLarge, detail)
-    })?;
-    Ok(BulkAnswer::Read { commit: found.commit, revision: found.revision, item: item.map(Item::from) })
+/// Reads a key from the local applied state. `remaining_bytes` is the response's remaining budget for values, in bytes.
+async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Result<BulkResult, Problem> {
+    let result = node.ledger.read(KvQuery::Key(key.into()), true).await?;
+    let item = result.items.into_iter().next();
+    *remaining_bytes =
+        remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
+            let detail = format!(
+                "the values in one answer may have {MAX_RESPONSE_VALUE_BYTES} bytes: read this key in another request"
+            );
+            Problem::new(ProblemCode::TooLarge, detail)
+        })?;
+    Ok(BulkResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
 }

@@ -14,42 +14,47 @@ use futures::Stream;
 use image_cloud_base::protocol::problem::ProblemCode;
 use serde::Serialize;
 
-use super::body_limits::BodyMemory;
-use super::error::Refusal;
+use super::body_limits::BodyBudget;
+use super::error::ApiError;
 
 /// Responses up to this size are not charged, because the connection's buffer is just as large.
-const SMALL_BYTES: usize = 16 << 10;
+const MAX_UNTRACKED_BYTES: usize = 16 << 10;
 
 /// The server copies each chunk into the connection's buffer, which stays allocated if the client stops reading.
-const SLICE_BYTES: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 
 /// Images use larger chunks, because they are large and every chunk wakes the receiver.
-const IMAGE_SLICE_BYTES: usize = 256 << 10;
+const IMAGE_CHUNK_SIZE: usize = 256 << 10;
 
 /// The memory reservation of an in-flight response, released on drop.
-pub type Sending = Box<dyn Send>;
+pub type MemoryGuard = Box<dyn Send>;
 
 /// The unsent part of a response. A large response holds its reservation until the last chunk is sent or the client
 /// disconnects.
-pub struct Outgoing {
-    rest: Bytes,
-    slice_bytes: usize,
-    counted: Option<Sending>,
+pub struct ResponseBody {
+    remaining: Bytes,
+    chunk_size: usize,
+    guard: Option<MemoryGuard>,
 }
 
-impl Outgoing {
-    /// Creates a body, charging it to `memory` if it is large.
+impl ResponseBody {
+    /// Creates a body, charging it to `budget` if it is large.
     ///
     /// # Errors
     /// Returns `Overloaded` if the budget is exhausted.
-    pub fn new(rest: Bytes, memory: &BodyMemory) -> Result<Outgoing, Refusal> {
-        let permit = (rest.len() > SMALL_BYTES).then(|| memory.leaving(rest.len())).transpose()?;
-        Ok(Outgoing { rest, slice_bytes: SLICE_BYTES, counted: permit.map(|permit| Box::new(permit) as Sending) })
+    pub fn new(remaining: Bytes, budget: &BodyBudget) -> Result<ResponseBody, ApiError> {
+        let permit =
+            (remaining.len() > MAX_UNTRACKED_BYTES).then(|| budget.reserve_response(remaining.len())).transpose()?;
+        Ok(ResponseBody {
+            remaining,
+            chunk_size: CHUNK_SIZE,
+            guard: permit.map(|permit| Box::new(permit) as MemoryGuard),
+        })
     }
 
     /// Creates the body for a job's output image, whose memory is tracked by the job queue.
-    pub fn image(rest: Bytes, counted: Sending) -> Outgoing {
-        Outgoing { rest, slice_bytes: IMAGE_SLICE_BYTES, counted: Some(counted) }
+    pub fn from_image(remaining: Bytes, guard: MemoryGuard) -> ResponseBody {
+        ResponseBody { remaining, chunk_size: IMAGE_CHUNK_SIZE, guard: Some(guard) }
     }
 }
 
@@ -57,25 +62,25 @@ impl Outgoing {
 ///
 /// # Errors
 /// Returns `Overloaded` if the response is large and the memory budget is exhausted.
-pub fn json(answer: &impl Serialize, request: &HttpRequest) -> Result<HttpResponse, Refusal> {
-    let bytes = serde_json::to_vec(answer).map_err(|error| Refusal::new(ProblemCode::Internal, error.to_string()))?;
-    let memory = request.app_data::<web::Data<BodyMemory>>().expect("every server is given one");
-    Ok(HttpResponse::Ok().content_type("application/json").body(Outgoing::new(bytes.into(), memory)?))
+pub fn json(value: &impl Serialize, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let bytes = serde_json::to_vec(value).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))?;
+    let budget = request.app_data::<web::Data<BodyBudget>>().expect("every server is given one");
+    Ok(HttpResponse::Ok().content_type("application/json").body(ResponseBody::new(bytes.into(), budget)?))
 }
 
 /// Builds a streaming response of unknown length.
 pub fn stream<E: Error + 'static>(
-    form: &str,
-    pieces: impl Stream<Item = Result<Bytes, E>> + 'static,
+    content_type: &str,
+    chunks: impl Stream<Item = Result<Bytes, E>> + 'static,
     request: &HttpRequest,
 ) -> HttpResponse {
     let mut response = HttpResponse::Ok();
-    response.content_type(form).insert_header((CACHE_CONTROL, "no-store"));
+    response.content_type(content_type).insert_header((CACHE_CONTROL, "no-store"));
     if request.method() == Method::HEAD {
         // Omit the body explicitly, or actix-web would wait for the stream to end.
         return response.body(NoBody::new());
     }
-    let mut response = response.streaming(pieces);
+    let mut response = response.streaming(chunks);
     if request.version() < Version::HTTP_11 {
         // HTTP/1.0 has no chunked encoding, so closing the connection ends the stream.
         response.head_mut().no_chunking(true);
@@ -84,21 +89,21 @@ pub fn stream<E: Error + 'static>(
     response
 }
 
-impl MessageBody for Outgoing {
+impl MessageBody for ResponseBody {
     type Error = Infallible;
 
     fn size(&self) -> BodySize {
-        BodySize::Sized(self.rest.len() as u64)
+        BodySize::Sized(self.remaining.len() as u64)
     }
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Infallible>>> {
-        let length = self.rest.len().min(self.slice_bytes);
-        Poll::Ready((length > 0).then(|| Ok(self.rest.split_to(length))))
+        let length = self.remaining.len().min(self.chunk_size);
+        Poll::Ready((length > 0).then(|| Ok(self.remaining.split_to(length))))
     }
 
     /// Lets actix-web send a small response in one write, together with its headers.
     fn try_into_bytes(self) -> Result<Bytes, Self> {
-        if self.counted.is_none() { Ok(self.rest) } else { Err(self) }
+        if self.guard.is_none() { Ok(self.remaining) } else { Err(self) }
     }
 }
 
@@ -108,22 +113,22 @@ mod tests {
 
     /// Once the budget is exhausted, large responses are rejected until a client releases its reservation.
     #[test]
-    fn the_memory_of_unread_large_answers_is_bounded() {
-        let memory = BodyMemory::default();
+    fn unread_large_responses_use_bounded_memory() {
+        let budget = BodyBudget::default();
         let large = Bytes::from(vec![7; 1 << 20]);
-        let mut held: Vec<Outgoing> = Vec::new();
-        let refused = loop {
+        let mut held: Vec<ResponseBody> = Vec::new();
+        let error = loop {
             assert!(held.len() <= 64, "there is a bound");
-            match Outgoing::new(large.clone(), &memory) {
-                Ok(outgoing) => held.push(outgoing),
-                Err(refused) => break refused,
+            match ResponseBody::new(large.clone(), &budget) {
+                Ok(body) => held.push(body),
+                Err(error) => break error,
             }
         };
-        assert_eq!((held.len(), refused.0.code), (64, ProblemCode::Overloaded));
-        assert!(refused.0.retry_after_ms.is_some());
-        let small = Outgoing::new(large.slice(..SMALL_BYTES), &memory).unwrap();
-        assert_eq!(small.try_into_bytes().ok().unwrap().len(), SMALL_BYTES);
+        assert_eq!((held.len(), error.0.code), (64, ProblemCode::Overloaded));
+        assert!(error.0.retry_after_ms.is_some());
+        let small = ResponseBody::new(large.slice(..MAX_UNTRACKED_BYTES), &budget).unwrap();
+        assert_eq!(small.try_into_bytes().ok().unwrap().len(), MAX_UNTRACKED_BYTES);
         held.pop();
-        assert!(Outgoing::new(large, &memory).is_ok());
+        assert!(ResponseBody::new(large, &budget).is_ok());
     }
 }

@@ -7,33 +7,33 @@ use actix_web::error::{JsonPayloadError, PayloadError, QueryPayloadError};
 use actix_web::http::StatusCode;
 use actix_web::http::header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use actix_web::{HttpRequest, HttpResponse, ResponseError};
-use image_cloud_base::identity::SCHEME;
+use image_cloud_base::identity::AUTH_SCHEME;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 
 /// Wraps a [`Problem`] as an actix-web error response.
 #[derive(Debug)]
-pub struct Refusal(pub Problem);
+pub struct ApiError(pub Problem);
 
-impl Refusal {
+impl ApiError {
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
-        Refusal(Problem::new(code, detail))
+        ApiError(Problem::new(code, detail))
     }
 }
 
-impl From<Problem> for Refusal {
+impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
-        Refusal(problem)
+        ApiError(problem)
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ApiError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(formatter)
     }
 }
 
-impl ResponseError for Refusal {
+impl ResponseError for ApiError {
     fn status_code(&self) -> StatusCode {
         StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
@@ -50,30 +50,31 @@ impl ResponseError for Refusal {
             response.append_header((WWW_AUTHENTICATE, "Basic realm=\"Image Cloud: the admin token is the password\""));
         }
         if self.0.code == ProblemCode::SignatureRefused {
-            response.insert_header((WWW_AUTHENTICATE, SCHEME));
+            response.insert_header((WWW_AUTHENTICATE, AUTH_SCHEME));
         }
         response.body(serde_json::to_vec(&self.0).unwrap_or_default())
     }
 }
 
-/// Builds a redirect for a leader-only request, with the target URL in `Location` and in the error detail. `there` maps
+/// Builds a redirect for a leader-only request, with the target URL in `RecordLocation` and in the error detail. `rewrite_url` maps
 /// the leader's URL to one that the client can reach. Returns `None` if the error names no leader.
-pub fn redirection(
-    Refusal(problem): &Refusal,
+pub fn redirect_to_leader(
+    ApiError(problem): &ApiError,
     request: &HttpRequest,
-    there: impl Fn(String) -> String,
+    rewrite_url: impl Fn(String) -> String,
 ) -> Option<HttpResponse> {
-    let known = problem.leader.as_ref()?;
-    let leader = there(known.clone());
-    let there = format!("{leader}{}", request.uri());
-    let problem = Problem { detail: problem.detail.replace(known, &there), leader: Some(leader), ..problem.clone() };
-    let mut response = Refusal(problem).error_response();
-    response.headers_mut().insert(LOCATION, HeaderValue::from_str(&there).ok()?);
+    let internal_url = problem.leader.as_ref()?;
+    let leader = rewrite_url(internal_url.clone());
+    let location = format!("{leader}{}", request.uri());
+    let problem =
+        Problem { detail: problem.detail.replace(internal_url, &location), leader: Some(leader), ..problem.clone() };
+    let mut response = ApiError(problem).error_response();
+    response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).ok()?);
     Some(response)
 }
 
 /// Error handler for invalid or oversized JSON bodies.
-pub fn bad_json(error: JsonPayloadError, _request: &HttpRequest) -> actix_web::Error {
+pub fn json_error(error: JsonPayloadError, _request: &HttpRequest) -> actix_web::Error {
     let code = match error {
         JsonPayloadError::OverflowKnownLength { .. } | JsonPayloadError::Overflow { .. } => ProblemCode::TooLarge,
         _ => ProblemCode::BadRequest,
@@ -82,45 +83,45 @@ pub fn bad_json(error: JsonPayloadError, _request: &HttpRequest) -> actix_web::E
         JsonPayloadError::Deserialize(reason) => reason.to_string(),
         other => other.to_string(),
     };
-    Refusal::new(code, format!("the body is not what this route takes: {reason}")).into()
+    ApiError::new(code, format!("the body is not what this route takes: {reason}")).into()
 }
 
 /// Error handler for invalid query strings.
-pub fn bad_query(error: QueryPayloadError, request: &HttpRequest) -> actix_web::Error {
+pub fn query_error(error: QueryPayloadError, request: &HttpRequest) -> actix_web::Error {
     let reason = match &error {
         QueryPayloadError::Deserialize(reason) => reason.to_string(),
         other => other.to_string(),
     };
-    Refusal::new(ProblemCode::BadRequest, format!("the query of {} is not right: {reason}", request.path())).into()
+    ApiError::new(ProblemCode::BadRequest, format!("the query of {} is not right: {reason}", request.path())).into()
 }
 
 /// Returns the error for an oversized or interrupted body.
-pub fn bad_body(error: &PayloadError, limit: usize) -> Refusal {
+pub fn payload_error(error: &PayloadError, limit: usize) -> ApiError {
     match error {
         PayloadError::Overflow => {
             let detail = format!("the body has more than the {limit} bytes that this route takes");
-            let mut refusal = Refusal::new(ProblemCode::TooLarge, detail);
-            refusal.0.have = Some(limit as u64);
-            refusal
+            let mut api_error = ApiError::new(ProblemCode::TooLarge, detail);
+            api_error.0.have = Some(limit as u64);
+            api_error
         }
-        other => Refusal::new(ProblemCode::BadRequest, format!("the upload broke off: {other}")),
+        other => ApiError::new(ProblemCode::BadRequest, format!("the upload broke off: {other}")),
     }
 }
 
 /// Returns the error for an upload that timed out.
-pub fn too_slow(limit: Duration) -> Refusal {
+pub fn upload_timeout_error(limit: Duration) -> ApiError {
     let detail = format!("the upload took longer than {} s (http.upload_s)", limit.as_secs_f64());
-    Refusal::new(ProblemCode::TooSlow, detail)
+    ApiError::new(ProblemCode::TooSlow, detail)
 }
 
-pub async fn no_such_route(request: HttpRequest) -> Result<HttpResponse, Refusal> {
+pub async fn not_found(request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let detail =
         format!("there is no {} {}; GET {} lists the routes", request.method(), request.path(), route::OPENAPI);
-    Err(Refusal::new(ProblemCode::NotFound, detail))
+    Err(ApiError::new(ProblemCode::NotFound, detail))
 }
 
-pub async fn no_such_method(request: HttpRequest) -> Result<HttpResponse, Refusal> {
+pub async fn method_not_allowed(request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let detail =
         format!("{} does not take {}; GET {} lists the routes", request.path(), request.method(), route::OPENAPI);
-    Err(Refusal::new(ProblemCode::MethodNotAllowed, detail))
+    Err(ApiError::new(ProblemCode::MethodNotAllowed, detail))
 }

@@ -7,28 +7,28 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use image_cloud_base::id::{NodeId, RequestId, UserId};
-use image_cloud_base::protocol::job::{Label, SealForm, route};
+use image_cloud_base::protocol::job::{Label, SealFormat, route};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::protocol::sharing::parse_rights;
 use image_cloud_base::protocol::user::BodyHash;
-use image_cloud_base::units::format::size;
-use image_cloud_core::admission::Done;
-use image_cloud_image::{Task, Terms};
+use image_cloud_base::units::format::format_size;
+use image_cloud_core::admission::CompletedJob;
+use image_cloud_image::{AccessTerms, ImageTask};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::auth::{self, request_id};
 use super::body_limits;
-use super::chunked_body::Outgoing;
-use super::error::{self, Refusal};
-use super::openapi_errors::OfJobs;
-use crate::jobs::{JobOrder, Reservation};
-use crate::services::{Claim, Node};
+use super::chunked_body::ResponseBody;
+use super::error::{self, ApiError};
+use super::openapi_errors::JobErrors;
+use crate::jobs::{JobRequest, Reservation};
+use crate::services::{Node, SignatureClaim};
 
 /// Maximum length of the file name stored in a sealed image, in bytes.
-const NAME_LIMIT: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 /// Maximum number of users in a label.
-const USER_LIMIT: usize = 1024;
+const MAX_LABEL_USERS: usize = 1024;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -37,7 +37,7 @@ pub struct SealQuery {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
-    form: SealForm,
+    form: SealFormat,
     /// File name, which is encrypted with the image.
     #[serde(default)]
     #[param(max_length = 255)]
@@ -63,7 +63,7 @@ pub struct LabelQuery {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
-    form: SealForm,
+    form: SealFormat,
 }
 
 /// Encrypt an image
@@ -80,45 +80,45 @@ pub struct LabelQuery {
         ("x-node" = NodeId, description = "The node that did the job"),
         ("x-job-micros" = u64, description = "Time from admission to the finished answer, in microseconds"),
         ("x-repeated" = Option<bool>, description = "`true` if the id was answered before"),
-    )), OfJobs))]
+    )), JobErrors))]
 pub async fn seal(
     node: web::Data<Node>,
     request: HttpRequest,
     query: web::Query<SealQuery>,
     body: web::Payload,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, ApiError> {
     let SealQuery { form, name, to, expires, leases_returnable } = query.into_inner();
-    if name.len() > NAME_LIMIT || name.chars().any(char::is_control) {
-        let detail = format!("the name must have at most {NAME_LIMIT} bytes and no control characters");
-        return Err(Refusal::new(ProblemCode::BadRequest, detail));
+    if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
+        let detail = format!("the name must have at most {MAX_NAME_BYTES} bytes and no control characters");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let claim = auth::claim(&request)?;
+    let claim = auth::parse_claim(&request)?;
     let terms = match &claim {
         None if to.is_some() || expires.is_some() || leases_returnable => {
             let detail = "rights are the owner's to give: sign the request, as `client encrypt --owner NAME` does";
-            return Err(Refusal::new(ProblemCode::SignatureRefused, detail));
+            return Err(ApiError::new(ProblemCode::SignatureRefused, detail));
         }
-        None => Terms::default(),
+        None => AccessTerms::default(),
         Some(claim) => {
-            let (owner, rights) = terms(&node, &request, claim, to.as_deref()).await?;
-            Terms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
+            let (owner, rights) = resolve_rights(&node, &request, claim, to.as_deref()).await?;
+            AccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
         }
     };
-    perform(&node, &request, Task::Seal { form, name, terms }, claim.as_ref(), body).await
+    run_job(&node, &request, ImageTask::Seal { form, name, terms }, claim.as_ref(), body).await
 }
 
 /// Authenticates the owner and resolves the recipients' view quotas.
-async fn terms(
+async fn resolve_rights(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    claim: &Claim,
+    claim: &SignatureClaim,
     to: Option<&str>,
-) -> Result<(UserId, BTreeMap<UserId, u64>), Refusal> {
-    auth::check_time(node, claim)?;
-    let signer = auth::authenticated(node, request, claim.clone()).await?;
-    let named = to.map_or(Ok(Vec::new()), parse_rights);
-    let named = named.map_err(|why| Refusal::new(ProblemCode::BadRequest, format!("to={why}")))?;
-    let rights = node.rights.resolve(named)?;
+) -> Result<(UserId, BTreeMap<UserId, u64>), ApiError> {
+    auth::check_timestamp(node, claim)?;
+    let signer = auth::authenticate(node, request, claim.clone()).await?;
+    let grants = to.map_or(Ok(Vec::new()), parse_rights);
+    let grants = grants.map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("to={error}")))?;
+    let rights = node.rights.resolve(grants)?;
     Ok((signer.user, rights))
 }
 
@@ -135,137 +135,141 @@ async fn terms(
         ("x-node" = NodeId, description = "The node that did the job"),
         ("x-job-micros" = u64, description = "Time from admission to the finished answer, in microseconds"),
         ("x-repeated" = Option<bool>, description = "`true` if the id was answered before"),
-    )), OfJobs))]
+    )), JobErrors))]
 pub async fn label(
     node: web::Data<Node>,
     request: HttpRequest,
     query: web::Query<LabelQuery>,
     body: web::Payload,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, ApiError> {
     let LabelQuery { to, quota, form } = query.into_inner();
     let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
-    if usernames.len() > USER_LIMIT
+    if usernames.len() > MAX_LABEL_USERS
         || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))
     {
-        let detail = format!("to= takes 1 to {USER_LIMIT} names with commas between them, as in to=alice,bob");
-        return Err(Refusal::new(ProblemCode::BadRequest, detail));
+        let detail = format!("to= takes 1 to {MAX_LABEL_USERS} names with commas between them, as in to=alice,bob");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let claim = auth::claim(&request)?;
-    perform(&node, &request, Task::Label { label: Label { usernames, quota }, form }, claim.as_ref(), body).await
+    let claim = auth::parse_claim(&request)?;
+    run_job(&node, &request, ImageTask::Label { label: Label { usernames, quota }, form }, claim.as_ref(), body).await
 }
 
-async fn perform(
+async fn run_job(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    work: Task,
-    claim: Option<&Claim>,
+    task: ImageTask,
+    claim: Option<&SignatureClaim>,
     body: web::Payload,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, ApiError> {
     let id = request_id(node, request)?;
-    let bytes = content_length(node, request)?;
-    let reservation = match node.reserve(JobOrder { id, work, bytes }).await {
+    let length = content_length(node, request)?;
+    let reservation = match node.reserve(JobRequest { id, work: task, bytes: length }).await {
         Ok(reservation) => reservation,
         Err(problem) => {
             // Drain only small bodies. A large upload is rejected immediately.
-            if bytes <= body_limits::DRAIN_BYTES as u64 {
+            if length <= body_limits::MAX_DRAIN_BYTES as u64 {
                 body_limits::drain(body).await;
             }
             return Err(problem.into());
         }
     };
-    let (done, repeated) = match reservation {
-        Reservation::Repeated { done, checksum } => {
-            if checksum_of_body(node, body, bytes, claim).await? != checksum {
+    let (output, repeated) = match reservation {
+        Reservation::Repeated { done: output, checksum } => {
+            if body_checksum(node, body, length, claim).await? != checksum {
                 return Err(Problem::reused_id(id).into());
             }
-            (done, true)
+            (output, true)
         }
-        Reservation::Admitted(promise) => {
-            let image = read_body(node, body, bytes, claim).await?;
-            (promise(image).await?, false)
+        Reservation::Admitted(submit) => {
+            let image = read_body(node, body, length, claim).await?;
+            (submit(image).await?, false)
         }
     };
-    Ok(answer(node, done, repeated))
+    Ok(job_response(node, output, repeated))
 }
 
-fn answer(node: &web::Data<Node>, done: Done, repeated: bool) -> HttpResponse {
+fn job_response(node: &web::Data<Node>, output: CompletedJob, repeated: bool) -> HttpResponse {
     let mut response = HttpResponse::Ok();
     response
         .content_type("image/png")
         .insert_header((route::NODE, node.shared.node().to_string()))
-        .insert_header((route::JOB_MICROS, done.took.as_micros().to_string()));
+        .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
     if repeated {
         response.insert_header((route::REPEATED, "true"));
     }
-    let sending = node.desk.sending(done.image.len() as u64);
-    response.body(Outgoing::image(done.image, Box::new(sending)))
+    let transfer_guard = node.desk.track_response(output.image.len() as u64);
+    response.body(ResponseBody::from_image(output.image, Box::new(transfer_guard)))
 }
 
-fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, Refusal> {
+fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, ApiError> {
     // Memory is reserved before the body is read, so its length must be known.
     if request.headers().contains_key(TRANSFER_ENCODING) {
-        return Err(Refusal::new(ProblemCode::BadRequest, "send the image with its Content-Length, not in chunks"));
+        return Err(ApiError::new(ProblemCode::BadRequest, "send the image with its Content-Length, not in chunks"));
     }
-    let length = request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    let length = length.unwrap_or(0);
+    let declared = request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    let declared = declared.unwrap_or(0);
     let limit = node.limits.original_bytes;
-    if length > limit {
-        let mut refusal = Refusal::new(
+    if declared > limit {
+        let mut error = ApiError::new(
             ProblemCode::TooLarge,
-            format!("the image takes {}, the limit is {} (limits.original_mib)", size(length), size(limit)),
+            format!(
+                "the image takes {}, the limit is {} (limits.original_mib)",
+                format_size(declared),
+                format_size(limit)
+            ),
         );
-        (refusal.0.need, refusal.0.have) = (Some(length), Some(limit));
-        return Err(refusal);
+        (error.0.need, error.0.have) = (Some(declared), Some(limit));
+        return Err(error);
     }
-    Ok(length)
+    Ok(declared)
 }
 
 /// Reads the body into a single preallocated buffer.
 async fn read_body(
     node: &web::Data<Node>,
     body: web::Payload,
-    bytes: u64,
-    claim: Option<&Claim>,
-) -> Result<Bytes, Refusal> {
-    let mut image = BytesMut::with_capacity(bytes as usize);
-    for_each_chunk(node, body, bytes, claim, |chunk| image.extend_from_slice(chunk)).await?;
+    length: u64,
+    claim: Option<&SignatureClaim>,
+) -> Result<Bytes, ApiError> {
+    let mut image = BytesMut::with_capacity(length as usize);
+    for_each_chunk(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
     Ok(image.freeze())
 }
 
 /// Computes the CRC-32 of the body without buffering it.
-async fn checksum_of_body(
+async fn body_checksum(
     node: &web::Data<Node>,
     body: web::Payload,
-    bytes: u64,
-    claim: Option<&Claim>,
-) -> Result<u32, Refusal> {
+    length: u64,
+    claim: Option<&SignatureClaim>,
+) -> Result<u32, ApiError> {
     let mut hasher = crc32fast::Hasher::new();
-    for_each_chunk(node, body, bytes, claim, |chunk| hasher.update(chunk)).await?;
+    for_each_chunk(node, body, length, claim, |chunk| hasher.update(chunk)).await?;
     Ok(hasher.finalize())
 }
 
-/// Passes each chunk of the body to `take`. Enforces the upload timeout, the declared length and, for a signed request,
+/// Passes each chunk of the body to `on_chunk`. Enforces the upload timeout, the declared length and, for a signed request,
 /// the signed hash.
 async fn for_each_chunk(
     node: &web::Data<Node>,
     mut body: web::Payload,
-    bytes: u64,
-    claim: Option<&Claim>,
-    mut take: impl FnMut(&[u8]),
-) -> Result<(), Refusal> {
+    length: u64,
+    claim: Option<&SignatureClaim>,
+    mut on_chunk: impl FnMut(&[u8]),
+) -> Result<(), ApiError> {
     let read = async {
-        let mut length = 0;
+        let mut received = 0;
         let mut hasher = claim.map(|_| blake3::Hasher::new());
         while let Some(chunk) = body.next().await {
             let chunk = chunk
-                .map_err(|error| Refusal::new(ProblemCode::BadRequest, format!("the upload broke off: {error}")))?;
-            length += chunk.len() as u64;
+                .map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("the upload broke off: {error}")))?;
+            received += chunk.len() as u64;
             // With an `Upgrade` header, actix-web delivers all incoming bytes, even beyond the reserved length.
-            if length > bytes {
-                let detail = format!("the upload is longer than its Content-Length of {bytes} bytes");
-                return Err(Refusal::new(ProblemCode::BadRequest, detail));
+            if received > length {
+                let detail = format!("the upload is longer than its Content-Length of {length} bytes");
+                return Err(ApiError::new(ProblemCode::BadRequest, detail));
             }
-            take(&chunk);
+            on_chunk(&chunk);
             if let Some(hasher) = &mut hasher {
                 hasher.update(&chunk);
             }
@@ -275,6 +279,8 @@ async fn for_each_chunk(
             _ => Ok(()),
         }
     };
-    let limit = node.limits.upload_time;
-    tokio::time::timeout(limit, read).await.unwrap_or_else(|_| Err(error::too_slow(limit)))
+    let upload_timeout = node.limits.upload_time;
+    tokio::time::timeout(upload_timeout, read)
+        .await
+        .unwrap_or_else(|_| Err(error::upload_timeout_error(upload_timeout)))
 }

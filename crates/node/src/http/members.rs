@@ -1,17 +1,17 @@
 //! Cluster membership endpoints. Changes require the admin token.
 
 use actix_web::{HttpResponse, web};
-use image_cloud_base::protocol::membership::{ChangeRequest, Changed, Members, route};
+use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
 
 use super::body_limits::Json;
-use super::error::Refusal;
-use super::openapi_errors::{Always, OfChanges};
+use super::error::ApiError;
+use super::openapi_errors::{CommonErrors, MembershipErrors};
 use crate::services::Node;
 
 /// List the cluster members known to this node
 #[utoipa::path(get, path = route::MEMBERS, operation_id = "members", tag = "cluster",
-    responses((status = 200, description = "The members", body = Members), Always))]
-pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
+    responses((status = 200, description = "The members", body = MemberList), CommonErrors))]
+pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.list().await?))
 }
 
@@ -19,7 +19,7 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
 ///
 /// The response is sent once the change is complete and any new member has caught up.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
-    responses((status = 200, description = "It is done", body = Changed), OfChanges))]
-pub async fn change(node: web::Data<Node>, change: Json<ChangeRequest>) -> Result<HttpResponse, Refusal> {
+    responses((status = 200, description = "It is done", body = MembershipChangeResponse), MembershipErrors))]
+pub async fn change(node: web::Data<Node>, change: Json<MembershipChangeRequest>) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.change(change.0).await?))
 }

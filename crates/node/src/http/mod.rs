@@ -44,20 +44,20 @@ use actix_web::middleware::from_fn;
 use actix_web::{App, web};
 
 pub use admin_token::TokenFile;
-pub use authorization::Access;
-pub use chunked_body::Sending;
+pub use authorization::AccessPolicy;
+pub use chunked_body::MemoryGuard;
 pub use openapi::openapi_json;
 pub use server::Server;
-pub use share_page::serve_links;
-pub use standby::{Standby, stand_by};
-pub use tls::{Certificate, server_config};
+pub use share_page::serve_share_links;
+pub use standby::{StandbyState, serve_standby};
+pub use tls::{ServerCertificate, server_config};
 
 use image_cloud_base::scheduling;
 
 use crate::services::Node;
 
 /// A bound socket and its server settings.
-pub struct Door {
+pub struct HttpListener {
     pub listener: TcpListener,
     pub settings: ServerSettings,
 }
@@ -65,7 +65,7 @@ pub struct Door {
 /// Settings of the HTTP server.
 #[derive(Clone, Debug)]
 pub struct ServerSettings {
-    pub access: Access,
+    pub access: AccessPolicy,
     /// TLS configuration. `None` serves plain HTTP.
     pub tls: Option<rustls::ServerConfig>,
     /// Maximum number of concurrent connections. Further connections wait in the accept queue.
@@ -75,42 +75,42 @@ pub struct ServerSettings {
 }
 
 /// Starts one HTTP server per listener. Each runs until it is stopped. Must be called inside an actor system.
-pub fn serve(doors: Vec<Door>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<Server>> {
-    let shared = web::Data::from(node);
-    let places = web::Data::new(watch::Places::default());
-    let memory = web::Data::new(body_limits::BodyMemory::default());
-    let backups = web::Data::new(backup::Turn::default());
-    let joints = web::Data::new(relay::Relays::default());
-    let measured = web::Data::new(request_metrics::Measured::new().map_err(std::io::Error::other)?);
-    let limits = shared.limits;
+pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<Server>> {
+    let node_data = web::Data::from(node);
+    let watch_slots = web::Data::new(watch::WatchSlots::default());
+    let body_budget = web::Data::new(body_limits::BodyBudget::default());
+    let backup_limiter = web::Data::new(backup::BackupLimiter::default());
+    let relays = web::Data::new(relay::Relays::default());
+    let request_metrics = web::Data::new(request_metrics::RequestMetrics::new().map_err(std::io::Error::other)?);
+    let limits = node_data.limits;
     // The content type of a body is ignored here and in `body::Json`.
-    let json = web::JsonConfig::default().limit(limits.json_bytes()).content_type_required(false);
-    let json = json.error_handler(error::bad_json);
-    let open = |Door { listener, settings }: Door| {
+    let json_config = web::JsonConfig::default().limit(limits.json_bytes()).content_type_required(false);
+    let json_config = json_config.error_handler(error::json_error);
+    let start_server = |HttpListener { listener, settings }: HttpListener| {
         let ServerSettings { access, tls, connections, connection_time } = settings;
         let access = web::Data::new(access);
-        let (shared, places, memory) = (shared.clone(), places.clone(), memory.clone());
-        let (backups, joints, json) = (backups.clone(), joints.clone(), json.clone());
-        let measured = measured.clone();
+        let (node_data, watch_slots, body_budget) = (node_data.clone(), watch_slots.clone(), body_budget.clone());
+        let (backup_limiter, relays, json_config) = (backup_limiter.clone(), relays.clone(), json_config.clone());
+        let request_metrics = request_metrics.clone();
         let app = move || {
             // Runs once per server thread.
-            scheduling::bulk();
+            scheduling::set_batch_scheduling();
             App::new()
-                .app_data(web::Data::new(fairness::Turns::default()))
-                .app_data(shared.clone())
+                .app_data(web::Data::new(fairness::FairScheduler::default()))
+                .app_data(node_data.clone())
                 .app_data(access.clone())
-                .app_data(places.clone())
-                .app_data(memory.clone())
-                .app_data(backups.clone())
-                .app_data(joints.clone())
-                .app_data(measured.clone())
+                .app_data(watch_slots.clone())
+                .app_data(body_budget.clone())
+                .app_data(backup_limiter.clone())
+                .app_data(relays.clone())
+                .app_data(request_metrics.clone())
                 .app_data(web::PayloadConfig::new(limits.request_bytes()))
-                .app_data(json.clone())
-                .app_data(web::QueryConfig::default().error_handler(error::bad_query))
-                .wrap(from_fn(middleware::guard))
+                .app_data(json_config.clone())
+                .app_data(web::QueryConfig::default().error_handler(error::query_error))
+                .wrap(from_fn(middleware::pre_routing))
                 .configure(|config| routes::register(config, &access))
         };
-        Server::start(listener, tls, &server::Bounds { threads, connections, connection_time }, app)
+        Server::start(listener, tls, &server::ServerLimits { threads, connections, connection_time }, app)
     };
-    doors.into_iter().map(open).collect()
+    listeners.into_iter().map(start_server).collect()
 }

@@ -10,16 +10,16 @@ use image_cloud_base::protocol::job::{Announcement, EncryptionResponse, route};
 use image_cloud_base::protocol::network_faults::LinkFault;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::{NodeState, NodeStatus, StandbyAnswer};
+use image_cloud_base::protocol::status::{NodeState, NodeStatus, StandbyResponse};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::body_limits::{Json, SmallBytes};
-use super::error::Refusal;
-use super::openapi_errors::{Always, OfCommands, OfQueries, Unready};
+use super::error::ApiError;
+use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
 use super::{addresses, auth};
-use crate::services::{Need, Node};
-use crate::state::Shared;
+use crate::services::{Node, ReadinessKind};
+use crate::state::SharedState;
 
 /// Announce image jobs
 ///
@@ -27,35 +27,35 @@ use crate::state::Shared;
 /// contain up to 256 jobs.
 #[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
     request_body = Announcement,
-    responses((status = 200, description = "An answer for each, in the same order", body = [EncryptionResponse]), OfCommands))]
+    responses((status = 200, description = "An answer for each, in the same order", body = [EncryptionResponse]), CommandErrors))]
 pub async fn announcements(
     node: web::Data<Node>,
     request: HttpRequest,
     body: SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    if let Some(claim) = auth::claim(&request)? {
+) -> Result<HttpResponse, ApiError> {
+    if let Some(claim) = auth::parse_claim(&request)? {
         auth::check_body(&claim, &body.0)?;
     }
-    let announcement: Announcement = auth::json(&body.0)?;
-    if announcement.requests.len() > Announcement::LIMIT {
+    let announcement: Announcement = auth::parse_json(&body.0)?;
+    if announcement.requests.len() > Announcement::MAX_REQUESTS {
         let detail = format!(
             "{} requests in one announcement, at most {} are allowed",
             announcement.requests.len(),
-            Announcement::LIMIT
+            Announcement::MAX_REQUESTS
         );
-        return Err(Refusal::new(ProblemCode::TooLarge, detail));
+        return Err(ApiError::new(ProblemCode::TooLarge, detail));
     }
     Ok(HttpResponse::Ok().json(node.announce(announcement).await?))
 }
 
 /// Get the node's status
 #[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
-    responses((status = 200, description = "State, load, log, peers", body = NodeStatus), Always))]
-pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, Refusal> {
+    responses((status = 200, description = "State, load, log, peers", body = NodeStatus), CommonErrors))]
+pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut status = node.status().await?;
     for address in status.peers.iter_mut().filter_map(|peer| peer.address.as_mut()) {
-        if let Some(there) = addresses::at_home(&request, address) {
-            *address = there.to_string();
+        if let Some(lan_address) = addresses::to_lan_address(&request, address) {
+            *address = lan_address.to_string();
         }
     }
     Ok(HttpResponse::Ok().json(status))
@@ -72,15 +72,15 @@ pub struct EventsQuery {
 
 /// List the node's recent events
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
-    responses((status = 200, description = "Its last events, at most 1,024, the oldest first", body = [Event]), OfQueries))]
+    responses((status = 200, description = "Its last events, at most 1,024, the oldest first", body = [Event]), QueryErrors))]
 pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<EventsQuery>) -> HttpResponse {
     events_response(&node.shared, &request, &query)
 }
 
-pub fn events_response(shared: &Shared, request: &HttpRequest, query: &EventsQuery) -> HttpResponse {
+pub fn events_response(shared: &SharedState, request: &HttpRequest, query: &EventsQuery) -> HttpResponse {
     let mut events = shared.events.since(query.since);
-    if is_client_0_1(request) {
-        events.retain(|event| is_known_to_client_0_1(&event.what));
+    if is_legacy_client(request) {
+        events.retain(|event| is_legacy_event(&event.what));
     }
     HttpResponse::Ok().json(events)
 }
@@ -88,14 +88,14 @@ pub fn events_response(shared: &Shared, request: &HttpRequest, query: &EventsQue
 /// Whether the request has the headers of client 0.1.0, which discards the entire list if one event has an unknown
 /// kind. Client 0.2.0 sends the cluster header whenever it has the CA certificate, and later clients and other HTTP
 /// tools send a `User-Agent`.
-fn is_client_0_1(request: &HttpRequest) -> bool {
+fn is_legacy_client(request: &HttpRequest) -> bool {
     let headers = request.headers();
     !headers.contains_key(USER_AGENT)
         && !headers.contains_key(route::CLUSTER)
         && headers.get(ACCEPT).is_some_and(|accept| accept == "*/*")
 }
 
-fn is_known_to_client_0_1(kind: &EventKind) -> bool {
+fn is_legacy_event(kind: &EventKind) -> bool {
     matches!(
         kind,
         EventKind::StateChanged { .. }
@@ -113,7 +113,7 @@ fn is_known_to_client_0_1(kind: &EventKind) -> bool {
 
 /// List the elections recorded in the log
 #[utoipa::path(get, path = route::ELECTIONS, operation_id = "cluster_elections", tag = "cluster",
-    responses((status = 200, description = "At most 64, the oldest first", body = [ElectionResult]), Always))]
+    responses((status = 200, description = "At most 64, the oldest first", body = [ElectionResult]), CommonErrors))]
 pub async fn elections(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Ok().json(node.ledger.raft.elections())
 }
@@ -122,16 +122,16 @@ pub async fn elections(node: web::Data<Node>) -> HttpResponse {
 ///
 /// The node ignores all communication for the given duration and then recovers.
 #[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "It fails now", body = FailCommand), OfCommands))]
-pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<HttpResponse, Refusal> {
+    responses((status = 202, description = "It fails now", body = FailCommand), CommandErrors))]
+pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<HttpResponse, ApiError> {
     let command = command.0;
-    let milliseconds = command.duration_ms;
-    let longest = FailCommand::LONGEST.as_millis() as u64;
-    if milliseconds == 0 || milliseconds > longest {
-        let detail = format!("duration_ms is {milliseconds}; a failure lasts from 1 to {longest} ms");
-        return Err(Refusal::new(ProblemCode::BadRequest, detail));
+    let duration_ms = command.duration_ms;
+    let max_ms = FailCommand::MAX_DURATION.as_millis() as u64;
+    if duration_ms == 0 || duration_ms > max_ms {
+        let detail = format!("duration_ms is {duration_ms}; a failure lasts from 1 to {max_ms} ms");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    node.fail(Duration::from_millis(milliseconds)).await?;
+    node.fail(Duration::from_millis(duration_ms)).await?;
     Ok(HttpResponse::Accepted().json(command))
 }
 
@@ -140,48 +140,48 @@ pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<H
 /// The node transfers leadership if it is the leader, finishes its jobs and enters standby. The process keeps running,
 /// but stays out of the cluster until it is restarted.
 #[utoipa::path(post, path = route::SHUTDOWN, operation_id = "node_shutdown", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "It begins to, or stands by already", body = StandbyAnswer), Always))]
+    responses((status = 202, description = "It begins to, or stands by already", body = StandbyResponse), CommonErrors))]
 pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
     node.stand_by.notify_one();
-    HttpResponse::Accepted().json(StandbyAnswer { node: node.shared.node(), stood_by: false })
+    HttpResponse::Accepted().json(StandbyResponse { node: node.shared.node(), stood_by: false })
 }
 
 /// Restart a node that is in standby
 ///
 /// The node catches up with its peers and becomes Active. Has no effect on a node that is already running.
 #[utoipa::path(post, path = route::RESTART, operation_id = "node_restart", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "It takes part, or will in a moment", body = StandbyAnswer), Unready))]
-pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
+    responses((status = 202, description = "It takes part, or will in a moment", body = StandbyResponse), ReadinessErrors))]
+pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     let id = node.shared.node();
     if node.status().await?.state == NodeState::Stopping {
         let detail = format!("node {id} is still shutting down: wait until it stands by");
         return Err(Problem::new(ProblemCode::NotActive, detail).retry_after(1000).into());
     }
-    Ok(HttpResponse::Accepted().json(StandbyAnswer { node: id, stood_by: false }))
+    Ok(HttpResponse::Accepted().json(StandbyResponse { node: id, stood_by: false }))
 }
 
 /// List the node's injected link faults
 #[utoipa::path(get, path = route::FAULTS, operation_id = "faults", tag = "node",
-    responses((status = 200, description = "All that stand", body = [LinkFault]), Always))]
+    responses((status = 200, description = "All that stand", body = [LinkFault]), CommonErrors))]
 pub async fn faults(node: web::Data<Node>) -> HttpResponse {
-    HttpResponse::Ok().json(node.faults.standing())
+    HttpResponse::Ok().json(node.faults.active_faults())
 }
 
 /// Set the node's injected link faults
 ///
 /// Replaces the current list. An empty list clears all faults.
 #[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
-    responses((status = 200, description = "All that stand now", body = [LinkFault]), OfCommands))]
-pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> Result<HttpResponse, Refusal> {
+    responses((status = 200, description = "All that stand now", body = [LinkFault]), CommandErrors))]
+pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> Result<HttpResponse, ApiError> {
     node.set_faults(&faults.0)?;
-    Ok(HttpResponse::Ok().json(node.faults.standing()))
+    Ok(HttpResponse::Ok().json(node.faults.active_faults()))
 }
 
 /// Check liveness
 ///
 /// Succeeds whenever the process is running, with or without a quorum.
 #[utoipa::path(get, path = route::LIVEZ, operation_id = "livez", tag = "health", security(()),
-    responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), Always))]
+    responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), CommonErrors))]
 pub async fn livez() -> &'static str {
     "live\n"
 }
@@ -192,7 +192,7 @@ pub struct ReadinessQuery {
     /// With `store`, also checks that the node can serve reads, writes and image views.
     #[serde(rename = "for", default)]
     #[param(inline)]
-    need: Need,
+    need: ReadinessKind,
 }
 
 /// Check readiness
@@ -200,8 +200,8 @@ pub struct ReadinessQuery {
 /// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
 /// all of which require contact with a coordinator.
 #[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessQuery),
-    responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), Unready))]
-pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessQuery>) -> Result<&'static str, Refusal> {
+    responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
+pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessQuery>) -> Result<&'static str, ApiError> {
     node.check_ready(query.need)?;
     Ok("ready\n")
 }

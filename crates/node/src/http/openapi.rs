@@ -5,13 +5,13 @@ use std::sync::LazyLock;
 use actix_web::http::header::{CACHE_CONTROL, ETag, EntityTag, Header as _, IfNoneMatch};
 use actix_web::{HttpRequest, HttpResponse};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::Changed;
+use image_cloud_base::protocol::kv::WatchEvent;
 use image_cloud_base::protocol::problem::Problem;
 use utoipa::openapi::OpenApi as Description;
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
 
-use super::openapi_errors::Always;
+use super::openapi_errors::CommonErrors;
 use super::{
     backup, blobs, bulk, images, inbox, kv, log_tail, members, metrics, node, relay, rights, share_links, upgrade,
     users, watch,
@@ -35,7 +35,7 @@ use super::{
         node::elections, node::status, node::events, node::faults, node::set_faults, node::fail,
         node::shutdown, node::restart, document, metrics::metrics, node::livez, node::readyz,
     ),
-    components(schemas(Problem, Changed)),
+    components(schemas(Problem, WatchEvent)),
     security((), ("admin_token" = [])),
     tags(
         (name = "kv", description = "The key-value store"),
@@ -46,14 +46,14 @@ use super::{
         (name = "node", description = "One node's own affairs"),
         (name = "health", description = "For whoever restarts and routes"),
     ),
-    modifiers(&AdminToken),
+    modifiers(&SecuritySchemes),
 )]
-struct Document;
+struct ApiDoc;
 
-struct AdminToken;
+struct SecuritySchemes;
 
-impl Modify for AdminToken {
-    fn modify(&self, description: &mut Description) {
+impl Modify for SecuritySchemes {
+    fn modify(&self, spec: &mut Description) {
         let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
             "The admin token of the cluster. Calls that administer need it everywhere; off loopback every call does, but for those \
              that say that they need nothing.",
@@ -63,7 +63,7 @@ impl Modify for AdminToken {
             "`Image-Cloud user=…,key=…,time=…,body=…,signature=…`: an Ed25519 signature over cluster id, user id, key id, method, path with \
              query, BLAKE3-256 of the body, time and request id; docs/http-api.md has the exact text.",
         ));
-        let components = description.components.get_or_insert_default();
+        let components = spec.components.get_or_insert_default();
         components.add_security_scheme("signature", SecurityScheme::ApiKey(signature));
         components.add_security_scheme("admin_token", SecurityScheme::Http(scheme.build()));
     }
@@ -71,18 +71,18 @@ impl Modify for AdminToken {
 
 /// Returns the OpenAPI document as pretty-printed JSON.
 pub fn openapi_json() -> String {
-    Document::openapi().to_pretty_json().expect("a document of strings and numbers can be written as JSON")
+    ApiDoc::openapi().to_pretty_json().expect("a document of strings and numbers can be written as JSON")
 }
 
 struct RenderedDocument {
     json: String,
-    tag: EntityTag,
+    etag: EntityTag,
 }
 
 static RENDERED: LazyLock<RenderedDocument> = LazyLock::new(|| {
     let json = openapi_json();
-    let tag = EntityTag::new_strong(blake3::hash(json.as_bytes()).to_hex()[..32].to_owned());
-    RenderedDocument { json, tag }
+    let etag = EntityTag::new_strong(blake3::hash(json.as_bytes()).to_hex()[..32].to_owned());
+    RenderedDocument { json, etag }
 });
 
 /// Get this OpenAPI document
@@ -94,19 +94,19 @@ static RENDERED: LazyLock<RenderedDocument> = LazyLock::new(|| {
             ("cache-control" = String, description = "It may be kept for an hour"),
         )),
         (status = 304, description = "It is the one that `if-none-match` names"),
-        Always,
+        CommonErrors,
     ))]
 pub async fn document(request: HttpRequest) -> HttpResponse {
-    let RenderedDocument { json, tag } = &*RENDERED;
-    let is_known = match IfNoneMatch::parse(&request) {
+    let RenderedDocument { json, etag } = &*RENDERED;
+    let is_cached = match IfNoneMatch::parse(&request) {
         Ok(IfNoneMatch::Any) => true,
-        Ok(IfNoneMatch::Items(known)) => known.iter().any(|known| known.weak_eq(tag)),
+        Ok(IfNoneMatch::Items(etags)) => etags.iter().any(|etags| etags.weak_eq(etag)),
         // A malformed header matches nothing.
         Err(_) => false,
     };
-    let mut response = if is_known { HttpResponse::NotModified() } else { HttpResponse::Ok() };
-    response.insert_header(ETag(tag.clone())).insert_header((CACHE_CONTROL, "public, max-age=3600"));
-    if is_known { response.finish() } else { response.content_type("application/json").body(json.as_str()) }
+    let mut response = if is_cached { HttpResponse::NotModified() } else { HttpResponse::Ok() };
+    response.insert_header(ETag(etag.clone())).insert_header((CACHE_CONTROL, "public, max-age=3600"));
+    if is_cached { response.finish() } else { response.content_type("application/json").body(json.as_str()) }
 }
 
 #[cfg(test)]
@@ -115,7 +115,7 @@ mod tests {
 
     use serde_json::Value;
 
-    use super::super::authorization::Needs;
+    use super::super::authorization::RequiredAuth;
     use super::super::routes;
     use super::*;
 
@@ -126,26 +126,26 @@ mod tests {
     /// Returns `(path, method, security)` for each operation.
     fn operations(document: &Value) -> BTreeSet<(String, String, Option<String>)> {
         let paths = document["paths"].as_object().unwrap();
-        let of_path = |(path, item): (&String, &Value)| {
+        let path_operations = |(path, item): (&String, &Value)| {
             let methods = item.as_object().unwrap().iter();
-            let of = |(method, operation): (&String, &Value)| {
+            let to_tuple = |(method, operation): (&String, &Value)| {
                 (path.clone(), method.clone(), operation.get("security").map(Value::to_string))
             };
-            methods.map(of).collect::<Vec<_>>()
+            methods.map(to_tuple).collect::<Vec<_>>()
         };
-        paths.iter().flat_map(of_path).collect()
+        paths.iter().flat_map(path_operations).collect()
     }
 
     /// The served routes and their authentication requirements must match the document exactly.
     #[test]
-    fn each_route_stands_in_the_document_and_each_operation_is_served() {
+    fn served_routes_match_documented_operations() {
         let served = routes::all().into_iter().map(|route| {
             let method = serde_json::to_value(&route.method).unwrap().as_str().unwrap().to_owned();
-            let security = match route.needs {
-                Needs::Token => Some("[{\"admin_token\":[]}]".to_owned()),
-                Needs::Signature => Some("[{\"signature\":[]}]".to_owned()),
-                Needs::Nothing => Some("[{}]".to_owned()),
-                Needs::TokenElsewhere | Needs::LookElsewhere | Needs::SignatureElsewhere => None,
+            let security = match route.auth {
+                RequiredAuth::Token => Some("[{\"admin_token\":[]}]".to_owned()),
+                RequiredAuth::Signature => Some("[{\"signature\":[]}]".to_owned()),
+                RequiredAuth::Public => Some("[{}]".to_owned()),
+                RequiredAuth::TokenIfRemote | RequiredAuth::ReadTokenIfRemote | RequiredAuth::SignatureIfRemote => None,
             };
             (route.path, method, security)
         });
@@ -153,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn each_operation_is_described() {
+    fn every_operation_has_summary_and_unique_id() {
         let document = document();
         assert_eq!(document["openapi"], "3.1.0");
         assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
         let mut ids = BTreeSet::new();
         for (path, method, _) in operations(&document) {
             let operation = &document["paths"][&path][&method];
-            assert!(operation["summary"].as_str().is_some_and(|words| !words.is_empty()), "{method} {path}");
+            assert!(operation["summary"].as_str().is_some_and(|summary| !summary.is_empty()), "{method} {path}");
             assert!(ids.insert(operation["operationId"].as_str().unwrap().to_owned()), "{method} {path}");
             for (status, response) in operation["responses"].as_object().unwrap() {
                 assert_ne!(response["description"], "", "{method} {path} {status}");
@@ -171,21 +171,21 @@ mod tests {
     /// Client generators require every `$ref` to resolve.
     #[test]
     fn every_reference_resolves() {
-        fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
+        fn collect_references<'a>(value: &'a Value, refs: &mut Vec<&'a str>) {
             match value {
                 Value::Object(fields) => {
-                    found.extend(fields.get("$ref").and_then(Value::as_str));
-                    fields.values().for_each(|field| references(field, found));
+                    refs.extend(fields.get("$ref").and_then(Value::as_str));
+                    fields.values().for_each(|field| collect_references(field, refs));
                 }
-                Value::Array(items) => items.iter().for_each(|item| references(item, found)),
+                Value::Array(items) => items.iter().for_each(|item| collect_references(item, refs)),
                 _ => {}
             }
         }
         let document = document();
-        let mut found = Vec::new();
-        references(&document, &mut found);
-        assert!(found.len() > 20, "{}", found.len());
-        for reference in found {
+        let mut refs = Vec::new();
+        collect_references(&document, &mut refs);
+        assert!(refs.len() > 20, "{}", refs.len());
+        for reference in refs {
             assert!(document.pointer(reference.trim_start_matches('#')).is_some(), "{reference}");
         }
     }

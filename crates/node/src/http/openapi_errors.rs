@@ -6,75 +6,75 @@ use image_cloud_base::protocol::problem::ProblemCode;
 use utoipa::IntoResponses;
 use utoipa::openapi::{ContentBuilder, Header, Ref, RefOr, Response, ResponseBuilder};
 
-/// Errors that any route can return: an invalid `Host`, `Origin` or token, or a node failure during the request.
-const OF_ALL: [ProblemCode; 4] =
+/// Errors that any route can return: an invalid `HostInfo`, `RecoverySource` or token, or a node failure during the request.
+const COMMON_CODES: [ProblemCode; 4] =
     [ProblemCode::Unauthorized, ProblemCode::Forbidden, ProblemCode::Dropped, ProblemCode::Internal];
 
-macro_rules! refusals {
+macro_rules! error_responses {
     ($($(#[$doc:meta])* $name:ident [$($code:ident),*];)+) => {$(
         $(#[$doc])*
         pub struct $name;
 
         impl IntoResponses for $name {
             fn responses() -> BTreeMap<String, RefOr<Response>> {
-                described(&[$(ProblemCode::$code),*])
+                responses_by_status(&[$(ProblemCode::$code),*])
             }
         }
     )+};
 }
 
-refusals! {
+error_responses! {
     /// Only the errors common to all routes.
-    Always [];
-    OfQueries [BadRequest];
+    CommonErrors [];
+    QueryErrors [BadRequest];
     /// Requests with a small body.
-    OfCommands [BadRequest, TooLarge, TooSlow, Overloaded];
+    CommandErrors [BadRequest, TooLarge, TooSlow, Overloaded];
     /// Key-value reads.
-    OfReads [BadRequest, NotLeader, NotFound, TooLarge, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
+    ReadErrors [BadRequest, NotLeader, NotFound, TooLarge, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     /// Key-value writes.
-    OfWrites [BadRequest, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown];
-    OfInvitations [BadRequest, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown,
+    WriteErrors [BadRequest, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown];
+    InvitationErrors [BadRequest, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown,
         NoClusterId];
     /// Requests for the cluster's name and public key.
-    OfIdentity [NoClusterId];
-    OfSignedReads [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotLeader, TooLarge, TooSlow, NoLeader, NoQuorum,
+    IdentityErrors [NoClusterId];
+    SignedReadErrors [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotLeader, TooLarge, TooSlow, NoLeader, NoQuorum,
         Overloaded, OutcomeUnknown, NoClusterId];
-    OfSignedWrites [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotFound, NotLeader, TooLarge, TooSlow, Conflict,
+    SignedWriteErrors [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotFound, NotLeader, TooLarge, TooSlow, Conflict,
         NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown, NoClusterId];
-    OfJoints [BadRequest, SignatureRefused, NotFound, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
-    OfKeptReads [BadRequest, SignatureRefused, NotFound, Overloaded, NoClusterId];
-    OfKeptWrites [BadRequest, SignatureRefused, TooLarge, TooSlow, Conflict, NoQuorum, Overloaded, StorageFull, NoClusterId];
+    RelayErrors [BadRequest, SignatureRefused, NotFound, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
+    BlobReadErrors [BadRequest, SignatureRefused, NotFound, Overloaded, NoClusterId];
+    BlobWriteErrors [BadRequest, SignatureRefused, TooLarge, TooSlow, Conflict, NoQuorum, Overloaded, StorageFull, NoClusterId];
     /// Membership changes.
-    OfChanges [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
-    OfUpgrades [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
-    OfBackups [NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
-    OfWatches [BadRequest, Forgotten, Overloaded];
+    MembershipErrors [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
+    UpgradeErrors [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
+    BackupErrors [NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
+    WatchErrors [BadRequest, Forgotten, Overloaded];
     /// Image jobs.
-    OfJobs [SignatureRefused, NotFound, BadRequest, TooLarge, TooSlow, BadImage, CarrierTooSmall, Busy, NotActive, NoClusterId];
+    JobErrors [SignatureRefused, NotFound, BadRequest, TooLarge, TooSlow, BadImage, CarrierTooSmall, Busy, NotActive, NoClusterId];
     /// State hash requests.
-    OfHashes [Overloaded];
+    HashErrors [Overloaded];
     /// Readiness checks.
-    Unready [BadRequest, NotActive, NoQuorum];
+    ReadinessErrors [BadRequest, NotActive, NoQuorum];
 }
 
 /// Builds one response per HTTP status, described by the problem codes that map to it.
-fn described(codes: &[ProblemCode]) -> BTreeMap<String, RefOr<Response>> {
+fn responses_by_status(codes: &[ProblemCode]) -> BTreeMap<String, RefOr<Response>> {
     let mut names: BTreeMap<u16, Vec<String>> = BTreeMap::new();
-    for code in codes.iter().chain(&OF_ALL) {
+    for code in codes.iter().chain(&COMMON_CODES) {
         names.entry(code.status()).or_default().push(format!("`{}`", code.name()));
     }
     names
         .into_iter()
-        .map(|(status, names)| (status.to_string(), RefOr::T(refused(status, &names.join(", ")))))
+        .map(|(status, names)| (status.to_string(), RefOr::T(error_response(status, &names.join(", ")))))
         .collect()
 }
 
-fn refused(status: u16, codes: &str) -> Response {
+fn error_response(status: u16, codes: &str) -> Response {
     let problem = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
     let response = ResponseBuilder::new().description(codes).content("application/problem+json", problem);
-    let header = |words: &str| {
+    let header = |description: &str| {
         let mut header = Header::default();
-        header.description = Some(words.to_owned());
+        header.description = Some(description.to_owned());
         header
     };
     match status {

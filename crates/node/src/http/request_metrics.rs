@@ -9,11 +9,11 @@ use prometheus::core::Collector;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
 
 /// Upper bounds of the histogram buckets, in seconds.
-const TIMES: [f64; 11] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
+const LATENCY_BUCKETS: [f64; 11] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
 
 /// The value of the `kind` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RequestKind {
     Read,
     Write,
     /// A view, or another change to an image's rights.
@@ -22,55 +22,59 @@ pub enum Kind {
     Image,
 }
 
-const KINDS: [(Kind, &str); 4] =
-    [(Kind::Read, "read"), (Kind::Write, "write"), (Kind::Rights, "rights"), (Kind::Image, "image")];
+const KIND_LABELS: [(RequestKind, &str); 4] = [
+    (RequestKind::Read, "read"),
+    (RequestKind::Write, "write"),
+    (RequestKind::Rights, "rights"),
+    (RequestKind::Image, "image"),
+];
 
-const RESULTS: [&str; 3] = ["done", "refused", "failed"];
+const RESULT_LABELS: [&str; 3] = ["done", "refused", "failed"];
 
-impl Kind {
+impl RequestKind {
     /// Returns the kind of a request, or `None` if it is not measured.
-    pub fn of(request: &ServiceRequest) -> Option<Kind> {
+    pub fn classify(request: &ServiceRequest) -> Option<RequestKind> {
         let path = request.match_info().as_str();
         if path.starts_with(kv::route::KV) {
-            return Some(if request.method() == Method::GET { Kind::Read } else { Kind::Write });
+            return Some(if request.method() == Method::GET { RequestKind::Read } else { RequestKind::Write });
         }
         match path {
-            sharing::route::RIGHTS => Some(Kind::Rights),
-            job::route::SEAL | job::route::LABEL => Some(Kind::Image),
+            sharing::route::RIGHTS => Some(RequestKind::Rights),
+            job::route::SEAL | job::route::LABEL => Some(RequestKind::Image),
             _ => None,
         }
     }
 }
 
 /// A node's request metrics, shared by all server threads.
-pub struct Measured {
-    times: HistogramVec,
+pub struct RequestMetrics {
+    latency: HistogramVec,
     results: IntCounterVec,
     /// Cached metric handles, indexed by kind and result to avoid label lookups.
-    of_kinds: Vec<(Histogram, [IntCounter; 3])>,
+    by_kind: Vec<(Histogram, [IntCounter; 3])>,
 }
 
-impl Measured {
-    pub fn new() -> prometheus::Result<Measured> {
-        let times = HistogramOpts::new("image_cloud_request_seconds", "Time from a request's head to its answer's.");
-        let times = HistogramVec::new(times.buckets(TIMES.to_vec()), &["kind"])?;
+impl RequestMetrics {
+    pub fn new() -> prometheus::Result<RequestMetrics> {
+        let latency = HistogramOpts::new("image_cloud_request_seconds", "Time from a request's head to its answer's.");
+        let latency = HistogramVec::new(latency.buckets(LATENCY_BUCKETS.to_vec()), &["kind"])?;
         let results = Opts::new("image_cloud_requests_total", "Requests by what came of them: 2xx, 4xx or 5xx.");
         let results = IntCounterVec::new(results, &["kind", "result"])?;
-        let of_kind = |(_, kind): &(Kind, &str)| {
-            let counters = RESULTS.map(|result| results.with_label_values(&[*kind, result]));
-            (times.with_label_values(&[*kind]), counters)
+        let handles_for = |(_, kind): &(RequestKind, &str)| {
+            let counters = RESULT_LABELS.map(|result| results.with_label_values(&[*kind, result]));
+            (latency.with_label_values(&[*kind]), counters)
         };
-        let of_kinds = KINDS.iter().map(of_kind).collect();
-        Ok(Measured { times, results, of_kinds })
+        let by_kind = KIND_LABELS.iter().map(handles_for).collect();
+        Ok(RequestMetrics { latency, results, by_kind })
     }
 
-    pub fn note(&self, kind: Kind, took: Duration, status: StatusCode) {
-        let Some((times, results)) = self.of_kinds.get(kind as usize) else { return };
-        times.observe(took.as_secs_f64());
+    pub fn record(&self, kind: RequestKind, elapsed: Duration, status: StatusCode) {
+        let Some((latency, results)) = self.by_kind.get(kind as usize) else { return };
+        latency.observe(elapsed.as_secs_f64());
         results[if status.is_server_error() { 2 } else { usize::from(status.is_client_error()) }].inc();
     }
 
     pub fn collectors(&self) -> [Box<dyn Collector>; 2] {
-        [Box::new(self.times.clone()), Box::new(self.results.clone())]
+        [Box::new(self.latency.clone()), Box::new(self.results.clone())]
     }
 }

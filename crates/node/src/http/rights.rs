@@ -4,14 +4,14 @@
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::protocol::sharing::{
-    HeaderAnswer, HeaderRequest, Images, Look, LookRequest, RightsAnswer, RightsRequest, route,
+    HeaderRequest, HeaderResponse, ImageList, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, route,
 };
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::chunked_body::json;
-use super::error::Refusal;
-use super::openapi_errors::{OfSignedReads, OfSignedWrites};
+use super::error::ApiError;
+use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
 use super::{auth, body_limits};
 use crate::services::Node;
 
@@ -30,30 +30,30 @@ pub struct ImagesQuery {
 #[utoipa::path(post, path = route::RIGHTS, operation_id = "images_rights", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = RightsRequest, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = RightsAnswer), OfSignedWrites))]
+    responses((status = 200, description = "On the disks of a majority", body = RightsResponse), SignedWriteErrors))]
 pub async fn rights(
     node: web::Data<Node>,
     request: HttpRequest,
     body: body_limits::SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    let (signer, RightsRequest { header, action }) = auth::signed_command(&node, &request, &body).await?;
-    json(&node.rights.act(auth::signed_header(signer, &header)?, action).await?, &request)
+) -> Result<HttpResponse, ApiError> {
+    let (signer, RightsRequest { header, action }) = auth::parse_signed_command(&node, &request, &body).await?;
+    json(&node.rights.apply_action(auth::decode_signed_header(signer, &header)?, action).await?, &request)
 }
 
 /// Get the permissions for an image
 ///
 /// Does not use a view. The owner also sees every user's permissions and the audit chain.
-#[utoipa::path(post, path = route::LOOK, operation_id = "images_look", tag = "images",
+#[utoipa::path(post, path = route::RIGHTS_INFO, operation_id = "images_look", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
-    request_body = LookRequest, security(("signature" = [])),
-    responses((status = 200, description = "The caller's right", body = Look), OfSignedReads))]
+    request_body = RightsInfoRequest, security(("signature" = [])),
+    responses((status = 200, description = "The caller's right", body = RightsInfo), SignedReadErrors))]
 pub async fn look(
     node: web::Data<Node>,
     request: HttpRequest,
     body: body_limits::SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    let (signer, LookRequest { header, after }) = auth::signed_question(&node, &request, &body).await?;
-    json(&node.rights.look(auth::signed_header(signer, &header)?, after).await?, &request)
+) -> Result<HttpResponse, ApiError> {
+    let (signer, RightsInfoRequest { header, after }) = auth::parse_signed_query(&node, &request, &body).await?;
+    json(&node.rights.rights_info(auth::decode_signed_header(signer, &header)?, after).await?, &request)
 }
 
 /// List the caller's images
@@ -62,13 +62,13 @@ pub async fn look(
 #[utoipa::path(get, path = route::IMAGES, operation_id = "images_list", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     security(("signature" = [])),
-    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = Images), OfSignedReads))]
+    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = ImageList), SignedReadErrors))]
 pub async fn images(
     node: web::Data<Node>,
     request: HttpRequest,
     query: web::Query<ImagesQuery>,
-) -> Result<HttpResponse, Refusal> {
-    let signer = auth::signed_read(&node, &request).await?;
+) -> Result<HttpResponse, ApiError> {
+    let signer = auth::authenticate_read(&node, &request).await?;
     json(&node.rights.images(signer, query.after).await?, &request)
 }
 
@@ -79,12 +79,12 @@ pub async fn images(
 #[utoipa::path(post, path = route::HEADER, operation_id = "images_header", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     request_body = HeaderRequest, security(("signature" = [])),
-    responses((status = 200, description = "The finished header", body = HeaderAnswer), OfSignedReads))]
+    responses((status = 200, description = "The finished header", body = HeaderResponse), SignedReadErrors))]
 pub async fn header(
     node: web::Data<Node>,
     request: HttpRequest,
     body: body_limits::SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    let (signer, asked) = auth::signed_question::<HeaderRequest>(&node, &request, &body).await?;
-    json(&node.rights.wrap(signer, asked)?, &request)
+) -> Result<HttpResponse, ApiError> {
+    let (signer, header_request) = auth::parse_signed_query::<HeaderRequest>(&node, &request, &body).await?;
+    json(&node.rights.create_header(signer, header_request)?, &request)
 }

@@ -11,7 +11,7 @@ use actix_web::{FromRequest, Handler, HttpRequest, Responder, Route, web};
 use image_cloud_base::protocol::kv::route::KV;
 use utoipa::openapi::HttpMethod;
 
-use super::authorization::{Access, Needs, Verifier};
+use super::authorization::{AccessPolicy, RequiredAuth, Verifier};
 use super::{
     backup, blobs, bulk, error, images, inbox, kv, log_tail, members, metrics, middleware, node, openapi, relay,
     rights, share_links, upgrade, users, watch,
@@ -22,7 +22,7 @@ pub struct ApiRoute {
     /// The OpenAPI path template, with `{name}` for parameters.
     pub path: String,
     pub method: HttpMethod,
-    pub needs: Needs,
+    pub auth: RequiredAuth,
     verifier: Verifier,
     route: Route,
 }
@@ -30,59 +30,59 @@ pub struct ApiRoute {
 /// Returns all routes. Routes with the same path must be adjacent, because [`register`] groups consecutive entries.
 pub fn all() -> Vec<ApiRoute> {
     vec![
-        on::<kv::__path_get, _, _>(kv::get),
-        on::<kv::__path_put, _, _>(kv::put),
-        on::<kv::__path_delete, _, _>(kv::delete),
-        on::<kv::__path_add, _, _>(kv::add),
-        on::<kv::__path_list, _, _>(kv::list),
-        on::<kv::__path_batch, _, _>(kv::batch),
-        on::<bulk::__path_bulk, _, _>(bulk::bulk),
-        on::<watch::__path_watch, _, _>(watch::watch),
-        for_users(on::<node::__path_announcements, _, _>(node::announcements)),
-        public(on::<users::__path_identity, _, _>(users::identity)),
-        for_users(on::<users::__path_list, _, _>(users::list)),
-        signed(on::<users::__path_register, _, _>(users::register)).verified_by(Verifier::Handler),
-        signed(on::<users::__path_rotate, _, _>(users::rotate)).verified_by(Verifier::Ledger),
-        administrative(on::<users::__path_invite, _, _>(users::invite)),
-        administrative(on::<users::__path_expel, _, _>(users::expel)),
-        administrative(on::<users::__path_reset, _, _>(users::reset)),
-        signed(on::<rights::__path_images, _, _>(rights::images)),
-        signed(on::<rights::__path_rights, _, _>(rights::rights)).verified_by(Verifier::Ledger),
-        signed(on::<rights::__path_look, _, _>(rights::look)),
-        signed(on::<rights::__path_header, _, _>(rights::header)),
-        signed(on::<inbox::__path_list, _, _>(inbox::list)),
-        signed(on::<inbox::__path_write, _, _>(inbox::write)),
-        signed(on::<share_links::__path_list, _, _>(share_links::list)),
-        signed(on::<share_links::__path_make, _, _>(share_links::make)),
-        signed(on::<share_links::__path_close, _, _>(share_links::close)),
-        signed(on::<blobs::__path_put, _, _>(blobs::put)),
-        signed(on::<blobs::__path_get, _, _>(blobs::get)),
-        signed(on::<relay::__path_joint, _, _>(relay::joint)),
-        for_users(on::<images::__path_seal, _, _>(images::seal)),
-        for_users(on::<images::__path_label, _, _>(images::label)),
-        on::<kv::__path_hash, _, _>(kv::hash),
-        looking(on::<node::__path_elections, _, _>(node::elections)),
-        on::<log_tail::__path_log, _, _>(log_tail::log),
-        looking(on::<members::__path_members, _, _>(members::members)),
-        administrative(on::<members::__path_change, _, _>(members::change)),
-        administrative(on::<backup::__path_backup, _, _>(backup::backup)),
-        administrative(on::<upgrade::__path_finish, _, _>(upgrade::finish)),
-        looking(on::<node::__path_status, _, _>(node::status)),
-        looking(on::<node::__path_events, _, _>(node::events)),
-        looking(on::<node::__path_faults, _, _>(node::faults)),
-        administrative(on::<node::__path_set_faults, _, _>(node::set_faults)),
-        administrative(on::<node::__path_fail, _, _>(node::fail)),
-        administrative(on::<node::__path_shutdown, _, _>(node::shutdown)),
-        administrative(on::<node::__path_restart, _, _>(node::restart)),
-        public(on::<openapi::__path_document, _, _>(openapi::document)),
-        looking(on::<metrics::__path_metrics, _, _>(metrics::metrics)),
-        public(on::<node::__path_livez, _, _>(node::livez)),
-        public(on::<node::__path_readyz, _, _>(node::readyz)),
+        endpoint::<kv::__path_get, _, _>(kv::get),
+        endpoint::<kv::__path_put, _, _>(kv::put),
+        endpoint::<kv::__path_delete, _, _>(kv::delete),
+        endpoint::<kv::__path_add, _, _>(kv::add),
+        endpoint::<kv::__path_list, _, _>(kv::list),
+        endpoint::<kv::__path_batch, _, _>(kv::batch),
+        endpoint::<bulk::__path_bulk, _, _>(bulk::bulk),
+        endpoint::<watch::__path_watch, _, _>(watch::watch),
+        user_or_admin(endpoint::<node::__path_announcements, _, _>(node::announcements)),
+        public(endpoint::<users::__path_identity, _, _>(users::identity)),
+        user_or_admin(endpoint::<users::__path_list, _, _>(users::list)),
+        signed(endpoint::<users::__path_register, _, _>(users::register)).verified_by(Verifier::Handler),
+        signed(endpoint::<users::__path_rotate, _, _>(users::rotate)).verified_by(Verifier::Ledger),
+        admin_only(endpoint::<users::__path_invite, _, _>(users::invite)),
+        admin_only(endpoint::<users::__path_expel, _, _>(users::expel)),
+        admin_only(endpoint::<users::__path_reset, _, _>(users::reset)),
+        signed(endpoint::<rights::__path_images, _, _>(rights::images)),
+        signed(endpoint::<rights::__path_rights, _, _>(rights::rights)).verified_by(Verifier::Ledger),
+        signed(endpoint::<rights::__path_look, _, _>(rights::look)),
+        signed(endpoint::<rights::__path_header, _, _>(rights::header)),
+        signed(endpoint::<inbox::__path_list, _, _>(inbox::list)),
+        signed(endpoint::<inbox::__path_write, _, _>(inbox::write)),
+        signed(endpoint::<share_links::__path_list, _, _>(share_links::list)),
+        signed(endpoint::<share_links::__path_make, _, _>(share_links::make)),
+        signed(endpoint::<share_links::__path_close, _, _>(share_links::close)),
+        signed(endpoint::<blobs::__path_put, _, _>(blobs::put)),
+        signed(endpoint::<blobs::__path_get, _, _>(blobs::get)),
+        signed(endpoint::<relay::__path_joint, _, _>(relay::joint)),
+        user_or_admin(endpoint::<images::__path_seal, _, _>(images::seal)),
+        user_or_admin(endpoint::<images::__path_label, _, _>(images::label)),
+        endpoint::<kv::__path_hash, _, _>(kv::hash),
+        read_only(endpoint::<node::__path_elections, _, _>(node::elections)),
+        endpoint::<log_tail::__path_log, _, _>(log_tail::log),
+        read_only(endpoint::<members::__path_members, _, _>(members::members)),
+        admin_only(endpoint::<members::__path_change, _, _>(members::change)),
+        admin_only(endpoint::<backup::__path_backup, _, _>(backup::backup)),
+        admin_only(endpoint::<upgrade::__path_finish, _, _>(upgrade::finish)),
+        read_only(endpoint::<node::__path_status, _, _>(node::status)),
+        read_only(endpoint::<node::__path_events, _, _>(node::events)),
+        read_only(endpoint::<node::__path_faults, _, _>(node::faults)),
+        admin_only(endpoint::<node::__path_set_faults, _, _>(node::set_faults)),
+        admin_only(endpoint::<node::__path_fail, _, _>(node::fail)),
+        admin_only(endpoint::<node::__path_shutdown, _, _>(node::shutdown)),
+        admin_only(endpoint::<node::__path_restart, _, _>(node::restart)),
+        public(endpoint::<openapi::__path_document, _, _>(openapi::document)),
+        read_only(endpoint::<metrics::__path_metrics, _, _>(metrics::metrics)),
+        public(endpoint::<node::__path_livez, _, _>(node::livez)),
+        public(endpoint::<node::__path_readyz, _, _>(node::readyz)),
     ]
 }
 
 /// Creates a route for `handler`, with the path and method of its OpenAPI annotation `D`.
-fn on<D, H, A>(handler: H) -> ApiRoute
+fn endpoint<D, H, A>(handler: H) -> ApiRoute
 where
     D: utoipa::Path,
     H: Handler<A>,
@@ -93,30 +93,30 @@ where
     ApiRoute {
         path: D::path(),
         method,
-        needs: Needs::TokenElsewhere,
+        auth: RequiredAuth::TokenIfRemote,
         verifier: Verifier::Middleware,
         route: Route::new().to(handler),
     }
 }
 
-fn public(served: ApiRoute) -> ApiRoute {
-    ApiRoute { needs: Needs::Nothing, ..served }
+fn public(route: ApiRoute) -> ApiRoute {
+    ApiRoute { auth: RequiredAuth::Public, ..route }
 }
 
-fn looking(served: ApiRoute) -> ApiRoute {
-    ApiRoute { needs: Needs::LookElsewhere, ..served }
+fn read_only(route: ApiRoute) -> ApiRoute {
+    ApiRoute { auth: RequiredAuth::ReadTokenIfRemote, ..route }
 }
 
-fn for_users(served: ApiRoute) -> ApiRoute {
-    ApiRoute { needs: Needs::SignatureElsewhere, ..served }
+fn user_or_admin(route: ApiRoute) -> ApiRoute {
+    ApiRoute { auth: RequiredAuth::SignatureIfRemote, ..route }
 }
 
-fn administrative(served: ApiRoute) -> ApiRoute {
-    ApiRoute { needs: Needs::Token, ..served }
+fn admin_only(route: ApiRoute) -> ApiRoute {
+    ApiRoute { auth: RequiredAuth::Token, ..route }
 }
 
-fn signed(served: ApiRoute) -> ApiRoute {
-    ApiRoute { needs: Needs::Signature, ..served }
+fn signed(route: ApiRoute) -> ApiRoute {
+    ApiRoute { auth: RequiredAuth::Signature, ..route }
 }
 
 impl ApiRoute {
@@ -126,45 +126,50 @@ impl ApiRoute {
 
     /// Returns the methods of this route. GET implies HEAD, for which actix-web omits the body.
     fn methods(&self) -> Vec<Method> {
-        match in_actix(&self.method) {
+        match to_actix_method(&self.method) {
             Method::GET => vec![Method::GET, Method::HEAD],
             other => vec![other],
         }
     }
 
-    fn into_route(self, access: &Access) -> Route {
+    fn into_route(self, access: &AccessPolicy) -> Route {
         let methods = self.methods();
-        let is_kv_write = self.path.starts_with(KV) && !in_actix(&self.method).is_safe();
+        let is_kv_write = self.path.starts_with(KV) && !to_actix_method(&self.method).is_safe();
         let route = self.route.guard(move |context: &GuardContext<'_>| methods.contains(&context.head().method));
         let route = if is_kv_write { route.wrap(from_fn(middleware::shed_writes)) } else { route };
-        access.protect(route, self.needs, self.verifier)
+        access.protect(route, self.auth, self.verifier)
     }
 }
 
 /// Registers all routes and the fallback for unknown paths. An unsupported method is rejected with an `Allow` header.
-pub fn register(config: &mut web::ServiceConfig, access: &Access) {
-    config.default_service(access.protect(web::to(error::no_such_route), Needs::TokenElsewhere, Verifier::Middleware));
+pub fn register(config: &mut web::ServiceConfig, access: &AccessPolicy) {
+    config.default_service(access.protect(
+        web::to(error::not_found),
+        RequiredAuth::TokenIfRemote,
+        Verifier::Middleware,
+    ));
     let mut routes = all().into_iter().peekable();
     while let Some(first) = routes.next() {
         let path = first.path.clone();
         // The method-not-allowed fallback is not an admin action.
-        let needs = if first.needs == Needs::Token { Needs::TokenElsewhere } else { first.needs };
+        let auth = if first.auth == RequiredAuth::Token { RequiredAuth::TokenIfRemote } else { first.auth };
         let others = iter::from_fn(|| routes.next_if(|next| next.path == path));
-        let of_path: Vec<ApiRoute> = iter::once(first).chain(others).collect();
-        let allowed = Allow(of_path.iter().flat_map(ApiRoute::methods).collect());
-        let refuse = move |request: HttpRequest| {
+        let path_routes: Vec<ApiRoute> = iter::once(first).chain(others).collect();
+        let allowed = Allow(path_routes.iter().flat_map(ApiRoute::methods).collect());
+        let fallback = move |request: HttpRequest| {
             let allowed = allowed.clone();
-            async { error::no_such_method(request).await.customize().insert_header(allowed) }
+            async { error::method_not_allowed(request).await.customize().insert_header(allowed) }
         };
-        let refuse = access.protect(web::to(refuse), needs, Verifier::Middleware);
+        let fallback = access.protect(web::to(fallback), auth, Verifier::Middleware);
         // Keys may contain slashes.
-        let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(refuse);
-        config
-            .service(of_path.into_iter().fold(resource, |resource, served| resource.route(served.into_route(access))));
+        let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(fallback);
+        config.service(
+            path_routes.into_iter().fold(resource, |resource, route| resource.route(route.into_route(access))),
+        );
     }
 }
 
-fn in_actix(method: &HttpMethod) -> Method {
+fn to_actix_method(method: &HttpMethod) -> Method {
     match method {
         HttpMethod::Get => Method::GET,
         HttpMethod::Post => Method::POST,

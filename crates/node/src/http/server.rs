@@ -16,7 +16,7 @@ use actix_web::body::MessageBody;
 use actix_web::dev::{ServerHandle, ServiceFactory, ServiceRequest, ServiceResponse};
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
-use image_cloud_base::time::{Moment, now};
+use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use rustls::ServerConfig;
@@ -25,27 +25,27 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 /// Timeout for the first byte on a new connection, and for receiving request headers.
-const HEAD_TIME: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout between requests on a keep-alive connection, and for a client to read a response.
-const IDLE_TIME: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Linger time for a client that is still sending. A client whose large upload is rejected reads the error only after
 /// it finishes sending, so closing earlier would lose the error.
-const DISCONNECT_TIME: Duration = Duration::from_secs(5);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Grace period for in-flight responses during shutdown.
-const SHUTDOWN_TIME: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running server. Shut it down with [`stop`](Self::stop).
 pub struct Server {
     handle: ServerHandle,
     /// Cloned by each connection, so the reference count tracks the open connections.
-    open: Arc<()>,
+    tracker: Arc<()>,
 }
 
 /// Resource limits of a server. See [`ServerSettings`](super::ServerSettings).
-pub struct Bounds {
+pub struct ServerLimits {
     pub threads: usize,
     pub connections: u32,
     pub connection_time: Duration,
@@ -56,7 +56,7 @@ impl Server {
     pub fn start<F, T, B>(
         listener: TcpListener,
         tls: Option<ServerConfig>,
-        bounds: &Bounds,
+        limits: &ServerLimits,
         app: F,
     ) -> io::Result<Server>
     where
@@ -65,21 +65,21 @@ impl Server {
             + 'static,
         B: MessageBody + 'static,
     {
-        let open = Arc::new(());
-        let (of_connections, time) = (open.clone(), bounds.connection_time);
+        let tracker = Arc::new(());
+        let (connection_tracker, ttl) = (tracker.clone(), limits.connection_time);
         let server = HttpServer::new(app)
-            .workers(bounds.threads)
-            .max_connections((bounds.connections as usize).div_ceil(bounds.threads))
-            .keep_alive(IDLE_TIME)
-            .client_request_timeout(HEAD_TIME)
-            .client_disconnect_timeout(DISCONNECT_TIME)
+            .workers(limits.threads)
+            .max_connections((limits.connections as usize).div_ceil(limits.threads))
+            .keep_alive(IDLE_TIMEOUT)
+            .client_request_timeout(HEADER_TIMEOUT)
+            .client_disconnect_timeout(DISCONNECT_TIMEOUT)
             // Without this, a short response sent in two writes costs an extra round trip.
             .tcp_nodelay(true)
             .disable_signals()
-            .shutdown_timeout(SHUTDOWN_TIME.as_secs())
+            .shutdown_timeout(SHUTDOWN_TIMEOUT.as_secs())
             .on_connect(move |connection, data| {
-                if let Some(life) = Life::begin(connection, time, of_connections.clone()) {
-                    data.insert(life);
+                if let Some(deadline) = ConnectionDeadline::start(connection, ttl, connection_tracker.clone()) {
+                    data.insert(deadline);
                 }
             });
         let server = match tls {
@@ -89,15 +89,15 @@ impl Server {
         let server = server.run();
         let handle = server.handle();
         rt::spawn(server);
-        Ok(Server { handle, open })
+        Ok(Server { handle, tracker })
     }
 
-    /// Closes the listener and waits up to `SHUTDOWN_TIME` for in-flight responses.
+    /// Closes the listener and waits up to `SHUTDOWN_TIMEOUT` for in-flight responses.
     pub async fn stop(self) {
         // Not awaited, because actix-web checks for closed connections only once per second.
-        let _stopping = self.handle.stop(true);
-        let end = now() + SHUTDOWN_TIME;
-        while Arc::strong_count(&self.open) > OWN_COPIES && now() < end {
+        let _stop_future = self.handle.stop(true);
+        let deadline = now() + SHUTDOWN_TIMEOUT;
+        while Arc::strong_count(&self.tracker) > BASE_REF_COUNT && now() < deadline {
             sleep(Duration::from_millis(5)).await;
         }
     }
@@ -105,57 +105,57 @@ impl Server {
 
 /// References to the connection tracker that belong to no connection: one in [`Server`] and one in the `on_connect`
 /// callback.
-const OWN_COPIES: usize = 2;
+const BASE_REF_COUNT: usize = 2;
 
 /// Enforces the maximum age of a connection.
-struct Life {
-    old_from: Moment,
-    ending: JoinHandle<()>,
+struct ConnectionDeadline {
+    expires_at: MonotonicTime,
+    close_task: JoinHandle<()>,
     /// Held while a graceful shutdown must wait for this connection.
-    open: Mutex<Option<Arc<()>>>,
+    tracker: Mutex<Option<Arc<()>>>,
 }
 
-impl Life {
-    fn begin(connection: &dyn Any, time: Duration, open: Arc<()>) -> Option<Life> {
-        let in_clear = connection.downcast_ref::<TcpStream>();
+impl ConnectionDeadline {
+    fn start(connection: &dyn Any, ttl: Duration, tracker: Arc<()>) -> Option<ConnectionDeadline> {
+        let plaintext = connection.downcast_ref::<TcpStream>();
         let tls = || connection.downcast_ref::<TlsStream<TcpStream>>().map(|tls| tls.get_ref().0);
-        let stream = in_clear.or_else(tls)?;
+        let stream = plaintext.or_else(tls)?;
         // Otherwise, a client that stops reading would hold its connection slot indefinitely.
-        let _ = sockopt::set_tcp_user_timeout(stream, IDLE_TIME.as_millis() as u32);
+        let _ = sockopt::set_tcp_user_timeout(stream, IDLE_TIMEOUT.as_millis() as u32);
         let socket = std::net::TcpStream::from(stream.as_fd().try_clone_to_owned().ok()?);
-        let ending = rt::spawn(async move {
-            sleep(2 * time).await;
+        let close_task = rt::spawn(async move {
+            sleep(2 * ttl).await;
             // An error means that the connection is already closed.
             let _ = socket.shutdown(Shutdown::Both);
         });
-        Some(Life { old_from: now() + time, ending, open: Mutex::new(Some(open)) })
+        Some(ConnectionDeadline { expires_at: now() + ttl, close_task, tracker: Mutex::new(Some(tracker)) })
     }
 }
 
-impl Drop for Life {
+impl Drop for ConnectionDeadline {
     fn drop(&mut self) {
-        self.ending.abort();
+        self.close_task.abort();
     }
 }
 
 /// Exempts an upgraded connection from the age limit and from the wait at shutdown. It enforces its own limits.
-pub fn keep(request: &HttpRequest) {
-    if let Some(life) = request.conn_data::<Life>() {
-        life.ending.abort();
-        life.open.lock().take();
+pub fn exempt_from_deadline(request: &HttpRequest) {
+    if let Some(deadline) = request.conn_data::<ConnectionDeadline>() {
+        deadline.close_task.abort();
+        deadline.tracker.lock().take();
     }
 }
 
 /// Closes the connection after this response if it has exceeded its maximum age. The `Connection: close` header makes
 /// the client reconnect, so no request is lost.
-pub fn close_if_old<B>(response: &mut ServiceResponse<B>) {
-    if response.request().conn_data::<Life>().is_some_and(|life| now() >= life.old_from) {
-        close(response);
+pub fn close_if_expired<B>(response: &mut ServiceResponse<B>) {
+    if response.request().conn_data::<ConnectionDeadline>().is_some_and(|deadline| now() >= deadline.expires_at) {
+        close_connection(response);
     }
 }
 
 /// Closes the connection after this response.
-pub fn close<B>(response: &mut ServiceResponse<B>) {
+pub fn close_connection<B>(response: &mut ServiceResponse<B>) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
     }

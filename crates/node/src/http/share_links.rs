@@ -2,52 +2,52 @@
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::LetterAnswer;
-use image_cloud_base::protocol::share_links::{LinkMade, LinkRequest, Links, route};
+use image_cloud_base::protocol::inbox::InboxResponse;
+use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList, route};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::chunked_body::json;
-use super::error::Refusal;
-use super::openapi_errors::{OfSignedReads, OfSignedWrites};
+use super::error::ApiError;
+use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
 use super::{auth, body_limits};
 use crate::services::Node;
 
 /// List the caller's share links
 ///
 /// Returns the active links with their view counts.
-#[utoipa::path(get, path = route::LINKS, operation_id = "links_list", tag = "letters",
+#[utoipa::path(get, path = route::SHARE_LINKS, operation_id = "links_list", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Of this request")),
     security(("signature" = [])),
-    responses((status = 200, description = "The oldest first", body = Links), OfSignedReads))]
-pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, Refusal> {
-    let signer = auth::signed_read(&node, &request).await?;
+    responses((status = 200, description = "The oldest first", body = ShareLinkList), SignedReadErrors))]
+pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
+    let signer = auth::authenticate_read(&node, &request).await?;
     let links = node.rights.links(signer).await?;
-    json(&Links { address: node.link_place.address.clone(), links }, &request)
+    json(&ShareLinkList { address: node.link_place.address.clone(), links }, &request)
 }
 
 /// Create a share link
 ///
 /// The images and the encrypted image list must already be stored in the cluster. If the caller already has a link with
 /// this ID, the images are added to it.
-#[utoipa::path(post, path = route::LINKS, operation_id = "links_make", tag = "letters",
+#[utoipa::path(post, path = route::SHARE_LINKS, operation_id = "links_make", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
-    request_body = LinkRequest, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = LinkMade), OfSignedWrites))]
+    request_body = CreateShareLinkRequest, security(("signature" = [])),
+    responses((status = 200, description = "On the disks of a majority", body = CreateShareLinkResponse), SignedWriteErrors))]
 pub async fn make(
     node: web::Data<Node>,
     request: HttpRequest,
     body: body_limits::SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    let (signer, asked) = auth::signed_command::<LinkRequest>(&node, &request, &body).await?;
-    let made = node.rights.make_link(signer, asked).await?;
-    json(&node.link_place.made(made.number.unwrap_or_default()), &request)
+) -> Result<HttpResponse, ApiError> {
+    let (signer, link_request) = auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
+    let created = node.rights.create_link(signer, link_request).await?;
+    json(&node.link_place.to_create_response(created.number.unwrap_or_default()), &request)
 }
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct LinkQuery {
+pub struct ShareLinkQuery {
     /// Number of the share link.
     number: u64,
 }
@@ -55,15 +55,15 @@ pub struct LinkQuery {
 /// Revoke a share link
 ///
 /// A revoked link no longer opens any image, including images for which a view was already used.
-#[utoipa::path(delete, path = route::LINKS, operation_id = "links_close", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt"), LinkQuery),
+#[utoipa::path(delete, path = route::SHARE_LINKS, operation_id = "links_close", tag = "letters",
+    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt"), ShareLinkQuery),
     security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = LetterAnswer), OfSignedWrites))]
+    responses((status = 200, description = "On the disks of a majority", body = InboxResponse), SignedWriteErrors))]
 pub async fn close(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<LinkQuery>,
-) -> Result<HttpResponse, Refusal> {
-    let signer = auth::signed_read(&node, &request).await?;
+    query: web::Query<ShareLinkQuery>,
+) -> Result<HttpResponse, ApiError> {
+    let signer = auth::authenticate_read(&node, &request).await?;
     json(&node.rights.close_link(signer, query.number).await?, &request)
 }

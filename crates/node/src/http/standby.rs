@@ -12,22 +12,22 @@ use actix_web::middleware::{Next, from_fn};
 use actix_web::{App, Error, HttpRequest, HttpResponse, Route, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::status::{NodeStatus, StandbyAnswer};
+use image_cloud_base::protocol::status::{NodeStatus, StandbyResponse};
 use tokio::sync::Notify;
 
-use super::authorization::{Access, Needs, Verifier};
-use super::error::{self, Refusal};
-use super::server::{Bounds, Server};
+use super::authorization::{AccessPolicy, RequiredAuth, Verifier};
+use super::error::{self, ApiError};
+use super::server::{Server, ServerLimits};
 use super::{ServerSettings, middleware, node};
-use crate::state::Shared;
+use crate::state::SharedState;
 
 /// The state of a node in standby.
 #[derive(Debug)]
-pub struct Standby {
+pub struct StandbyState {
     /// The status reported while in standby.
     pub status: NodeStatus,
     /// Shared node state, including the event log.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     /// The node's HTTP address.
     pub address: SocketAddr,
     /// The node's host names in the cluster.
@@ -37,61 +37,65 @@ pub struct Standby {
 }
 
 /// Starts the standby HTTP server, the counterpart of [`serve`](super::serve) for an active node.
-pub fn stand_by(listener: TcpListener, settings: ServerSettings, standby: Arc<Standby>) -> io::Result<Server> {
+pub fn serve_standby(
+    listener: TcpListener,
+    settings: ServerSettings,
+    standby: Arc<StandbyState>,
+) -> io::Result<Server> {
     let ServerSettings { access, tls, connections, connection_time } = settings;
     let (access, standby) = (web::Data::new(access), web::Data::from(standby));
     let app = move || {
-        let read = || web::route().guard(Any(Get()).or(Head()));
-        let protect = |route: Route, needs| access.protect(route, needs, Verifier::Middleware);
+        let get_or_head = || web::route().guard(Any(Get()).or(Head()));
+        let protect = |route: Route, auth| access.protect(route, auth, Verifier::Middleware);
         App::new()
             .app_data(access.clone())
             .app_data(standby.clone())
-            .app_data(web::QueryConfig::default().error_handler(error::bad_query))
+            .app_data(web::QueryConfig::default().error_handler(error::query_error))
             .wrap(from_fn(require_known_host))
-            .route(route::LIVEZ, read().to(node::livez))
-            .route(route::STATUS, protect(read().to(status), Needs::LookElsewhere))
-            .route(route::EVENTS, protect(read().to(events), Needs::LookElsewhere))
-            .route(route::SHUTDOWN, protect(web::post().to(shutdown), Needs::Token))
-            .route(route::RESTART, protect(web::post().to(restart), Needs::Token))
+            .route(route::LIVEZ, get_or_head().to(node::livez))
+            .route(route::STATUS, protect(get_or_head().to(status), RequiredAuth::ReadTokenIfRemote))
+            .route(route::EVENTS, protect(get_or_head().to(events), RequiredAuth::ReadTokenIfRemote))
+            .route(route::SHUTDOWN, protect(web::post().to(shutdown), RequiredAuth::Token))
+            .route(route::RESTART, protect(web::post().to(restart), RequiredAuth::Token))
             .default_service(web::to(not_active))
     };
-    Server::start(listener, tls, &Bounds { threads: 1, connections, connection_time }, app)
+    Server::start(listener, tls, &ServerLimits { threads: 1, connections, connection_time }, app)
 }
 
 async fn require_known_host(
-    access: web::Data<Access>,
-    standby: web::Data<Standby>,
+    access: web::Data<AccessPolicy>,
+    standby: web::Data<StandbyState>,
     request: ServiceRequest,
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse, Error> {
-    let is_named = |host: &str| standby.names.iter().any(|name| name.eq_ignore_ascii_case(host));
-    middleware::only_known_hosts(standby.address, is_named, &access, request.request())?;
+    let is_known_name = |host: &str| standby.names.iter().any(|name| name.eq_ignore_ascii_case(host));
+    middleware::check_host_and_origin(standby.address, is_known_name, &access, request.request())?;
     next.call(request).await
 }
 
-async fn status(standby: web::Data<Standby>) -> HttpResponse {
+async fn status(standby: web::Data<StandbyState>) -> HttpResponse {
     HttpResponse::Ok().json(&standby.status)
 }
 
 async fn events(
-    standby: web::Data<Standby>,
+    standby: web::Data<StandbyState>,
     request: HttpRequest,
     query: web::Query<node::EventsQuery>,
 ) -> HttpResponse {
     node::events_response(&standby.shared, &request, &query)
 }
 
-async fn shutdown(standby: web::Data<Standby>) -> HttpResponse {
-    HttpResponse::Accepted().json(StandbyAnswer { node: standby.status.node, stood_by: true })
+async fn shutdown(standby: web::Data<StandbyState>) -> HttpResponse {
+    HttpResponse::Accepted().json(StandbyResponse { node: standby.status.node, stood_by: true })
 }
 
-async fn restart(standby: web::Data<Standby>) -> HttpResponse {
+async fn restart(standby: web::Data<StandbyState>) -> HttpResponse {
     standby.restart.notify_one();
     shutdown(standby).await
 }
 
-async fn not_active(standby: web::Data<Standby>) -> Result<HttpResponse, Refusal> {
+async fn not_active(standby: web::Data<StandbyState>) -> Result<HttpResponse, ApiError> {
     let node = standby.status.node;
     let detail = format!("node {node} stands by: `client restart {node}` lets it take part again");
-    Err(Refusal::new(ProblemCode::NotActive, detail))
+    Err(ApiError::new(ProblemCode::NotActive, detail))
 }

@@ -11,15 +11,15 @@ use rustls::sign::CertifiedKey;
 
 /// The server certificate, which can be replaced at run time.
 #[derive(Debug)]
-pub struct Certificate(RwLock<Arc<CertifiedKey>>);
+pub struct ServerCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl Certificate {
+impl ServerCertificate {
     /// Creates the certificate from the node's credentials.
     ///
     /// # Errors
     /// Fails if the private key does not match the certificate.
-    pub fn new(credentials: &Credentials) -> Result<Certificate, rustls::Error> {
-        Ok(Certificate(RwLock::new(certified(credentials)?)))
+    pub fn new(credentials: &Credentials) -> Result<ServerCertificate, rustls::Error> {
+        Ok(ServerCertificate(RwLock::new(certified_key(credentials)?)))
     }
 
     /// Replaces the certificate for new connections.
@@ -27,26 +27,26 @@ impl Certificate {
     /// # Errors
     /// See [`new`](Self::new).
     pub fn renew(&self, credentials: &Credentials) -> Result<(), rustls::Error> {
-        *self.0.write() = certified(credentials)?;
+        *self.0.write() = certified_key(credentials)?;
         Ok(())
     }
 }
 
-fn certified(credentials: &Credentials) -> Result<Arc<CertifiedKey>, rustls::Error> {
+fn certified_key(credentials: &Credentials) -> Result<Arc<CertifiedKey>, rustls::Error> {
     // Include the CA certificate in the chain, because a joining client knows only its fingerprint.
     let chain = vec![credentials.certificate.clone(), credentials.authority.clone()];
     let key = CertifiedKey::from_der(chain, credentials.key.clone_key(), &aws_lc_rs::default_provider())?;
     Ok(Arc::new(key))
 }
 
-impl ResolvesServerCert for Certificate {
+impl ResolvesServerCert for ServerCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.read().clone())
     }
 }
 
 /// Builds the server's TLS configuration.
-pub fn server_config(certificate: Arc<Certificate>) -> Result<ServerConfig, rustls::Error> {
+pub fn server_config(certificate: Arc<ServerCertificate>) -> Result<ServerConfig, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
@@ -60,7 +60,7 @@ pub fn server_config(certificate: Arc<Certificate>) -> Result<ServerConfig, rust
 mod tests {
     use std::net::IpAddr;
 
-    use image_cloud_base::config::secrets::{Authority, Validity};
+    use image_cloud_base::config::secrets::{CertificateAuthority, Validity};
     use image_cloud_base::id::NodeId;
     use rustls::pki_types::ServerName;
     use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
@@ -69,13 +69,13 @@ mod tests {
 
     /// A client or proxy that offers several protocols must not have to guess which one the server uses.
     #[test]
-    fn http_1_1_is_announced() {
-        let valid = Validity::of_node(image_cloud_base::time::unix_millis() / 1000);
-        let authority = Authority::fresh(valid).unwrap();
+    fn alpn_negotiates_http_1_1() {
+        let validity = Validity::for_node(image_cloud_base::time::unix_millis() / 1000);
+        let ca = CertificateAuthority::generate(validity).unwrap();
         let address = IpAddr::from([127, 0, 0, 1]);
-        let issued = authority.issue(NodeId(1), &[], valid).unwrap();
-        let pem = (authority.certificate_pem(), &issued.certificate_pem, &issued.key_pem);
-        let credentials = Credentials::new(NodeId(1), pem.0, pem.1, pem.2, valid.from_s + 1).unwrap();
+        let issued = ca.issue(NodeId(1), &[], validity).unwrap();
+        let pem = (ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem);
+        let credentials = Credentials::new(NodeId(1), pem.0, pem.1, pem.2, validity.from_s + 1).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(credentials.authority.clone()).unwrap();
         let mut client = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -85,17 +85,18 @@ mod tests {
             .with_no_client_auth();
         client.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut client = ClientConnection::new(Arc::new(client), ServerName::from(address)).unwrap();
-        let mut server =
-            ServerConnection::new(Arc::new(server_config(Arc::new(Certificate::new(&credentials).unwrap())).unwrap()))
-                .unwrap();
+        let mut server = ServerConnection::new(Arc::new(
+            server_config(Arc::new(ServerCertificate::new(&credentials).unwrap())).unwrap(),
+        ))
+        .unwrap();
         while client.is_handshaking() || server.is_handshaking() {
-            let mut sent = Vec::new();
-            client.write_tls(&mut sent).unwrap();
-            server.read_tls(&mut sent.as_slice()).unwrap();
+            let mut client_bytes = Vec::new();
+            client.write_tls(&mut client_bytes).unwrap();
+            server.read_tls(&mut client_bytes.as_slice()).unwrap();
             server.process_new_packets().unwrap();
-            let mut answered = Vec::new();
-            server.write_tls(&mut answered).unwrap();
-            client.read_tls(&mut answered.as_slice()).unwrap();
+            let mut server_bytes = Vec::new();
+            server.write_tls(&mut server_bytes).unwrap();
+            client.read_tls(&mut server_bytes.as_slice()).unwrap();
             client.process_new_packets().unwrap();
         }
         assert_eq!(client.alpn_protocol(), Some(&b"http/1.1"[..]));

@@ -2,10 +2,10 @@
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::status::Upgraded;
+use image_cloud_base::protocol::status::UpgradeResponse;
 
-use super::error::Refusal;
-use super::openapi_errors::OfUpgrades;
+use super::error::ApiError;
+use super::openapi_errors::UpgradeErrors;
 use crate::services::Node;
 
 /// Finalize an upgrade
@@ -13,7 +13,7 @@ use crate::services::Node;
 /// Raises the cluster version to the newest release. Older binaries can then no longer join the cluster or read its
 /// data. Fails if any member still runs an older binary.
 #[utoipa::path(post, path = route::UPGRADE, operation_id = "finish_upgrade", tag = "cluster", security(("admin_token" = [])),
-    responses((status = 200, description = "It is done, or was before", body = Upgraded), OfUpgrades))]
-pub async fn finish(node: web::Data<Node>) -> Result<HttpResponse, Refusal> {
+    responses((status = 200, description = "It is done, or was before", body = UpgradeResponse), UpgradeErrors))]
+pub async fn finish(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.finish_upgrade().await?))
 }

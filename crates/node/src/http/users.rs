@@ -4,26 +4,26 @@ use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::invitation::{InvitationLine, secret_text};
+use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, Invitation, InvitationRequest, Registration, Rotation, UserChanged, Users, route,
+    ClusterIdentity, Invitation, InvitationRequest, KeyRotation, Registration, UserChangeResponse, UserList, route,
 };
 use image_cloud_base::protocol::user::check_name;
-use image_cloud_base::units::format::duration;
+use image_cloud_base::units::format::format_duration;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::auth::{self, request_id};
-use super::authorization::Access;
+use super::authorization::AccessPolicy;
 use super::chunked_body::json;
-use super::error::Refusal;
-use super::openapi_errors::{OfInvitations, OfReads, OfSignedWrites};
+use super::error::ApiError;
+use super::openapi_errors::{InvitationErrors, ReadErrors, SignedWriteErrors};
 use super::{addresses, body_limits};
-use crate::services::{Node, WhichUsers};
+use crate::services::{Node, UserFilter};
 
 /// Maximum validity of an invitation: one year, in milliseconds.
-const INVITATION_LIMIT_MS: u64 = 365 * 24 * 3_600_000;
+const MAX_INVITATION_TTL_MS: u64 = 365 * 24 * 3_600_000;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -40,32 +40,32 @@ pub struct UsersQuery {
 /// Get the cluster identity needed to sign requests
 #[utoipa::path(get, path = route::IDENTITY, operation_id = "cluster_identity", tag = "users", security(()),
     responses((status = 200, description = "The cluster's name and public key", body = ClusterIdentity),
-        super::openapi_errors::OfIdentity))]
+        super::openapi_errors::IdentityErrors))]
 pub async fn identity(
     node: web::Data<Node>,
-    access: web::Data<Access>,
+    access: web::Data<AccessPolicy>,
     request: HttpRequest,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, ApiError> {
     let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.rules.url(&address));
-    let nodes = urls.map(|url| addresses::for_caller(&request, url)).collect();
+    let nodes = urls.map(|url| addresses::url_for_client(&request, url)).collect();
     Ok(HttpResponse::Ok().json(node.rights.identity(access.every_call, nodes)?))
 }
 
 /// List users in ID order
 #[utoipa::path(get, path = route::USERS, operation_id = "users_list", tag = "users",
-    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = Users), OfReads))]
+    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = UserList), ReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
     query: web::Query<UsersQuery>,
-) -> Result<HttpResponse, Refusal> {
-    let which = match query.into_inner() {
-        UsersQuery { name: Some(name), id: None, after: None } => WhichUsers::Named(name),
-        UsersQuery { name: None, id: Some(id), after: None } => WhichUsers::Id(id),
-        UsersQuery { name: None, id: None, after } => WhichUsers::After(after),
-        _ => return Err(Refusal::new(ProblemCode::BadRequest, "give at most one of name=, id= and after=")),
+) -> Result<HttpResponse, ApiError> {
+    let filter = match query.into_inner() {
+        UsersQuery { name: Some(name), id: None, after: None } => UserFilter::Named(name),
+        UsersQuery { name: None, id: Some(id), after: None } => UserFilter::Id(id),
+        UsersQuery { name: None, id: None, after } => UserFilter::After(after),
+        _ => return Err(ApiError::new(ProblemCode::BadRequest, "give at most one of name=, id= and after=")),
     };
-    json(&node.rights.users(which).await?, &request)
+    json(&node.rights.users(filter).await?, &request)
 }
 
 /// Register a user
@@ -74,17 +74,17 @@ pub async fn list(
 #[utoipa::path(post, path = route::USERS, operation_id = "users_register", tag = "users",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
     request_body = Registration, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChanged), OfSignedWrites))]
+    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn register(
     node: web::Data<Node>,
-    access: web::Data<Access>,
+    access: web::Data<AccessPolicy>,
     request: HttpRequest,
     body: body_limits::SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    let claim = auth::required_claim(&request)?;
+) -> Result<HttpResponse, ApiError> {
+    let claim = auth::require_claim(&request)?;
     auth::check_body(&claim, &body.0)?;
-    let registration: Registration = auth::json(&body.0)?;
-    check_name(&registration.name).map_err(|why| Refusal::new(ProblemCode::BadRequest, why))?;
+    let registration: Registration = auth::parse_json(&body.0)?;
+    check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
     // If the listener is reachable from other machines, directly or through a proxy, registration requires an
     // invitation.
     json(&node.rights.register(claim, registration, access.every_call).await?, &request)
@@ -95,14 +95,14 @@ pub async fn register(
 /// The request must be signed with the old keys.
 #[utoipa::path(post, path = route::KEYS, operation_id = "users_rotate", tag = "users",
     params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
-    request_body = Rotation, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChanged), OfSignedWrites))]
+    request_body = KeyRotation, security(("signature" = [])),
+    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn rotate(
     node: web::Data<Node>,
     request: HttpRequest,
     body: body_limits::SmallBytes,
-) -> Result<HttpResponse, Refusal> {
-    let (signer, Rotation { to }) = auth::signed_command(&node, &request, &body).await?;
+) -> Result<HttpResponse, ApiError> {
+    let (signer, KeyRotation { to }) = auth::parse_signed_command(&node, &request, &body).await?;
     json(&node.rights.rotate(signer, to).await?, &request)
 }
 
@@ -113,33 +113,33 @@ pub async fn rotate(
 #[utoipa::path(post, path = route::INVITATIONS, operation_id = "users_invite", tag = "users",
     params(("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt")),
     request_body = InvitationRequest, security(("admin_token" = [])),
-    responses((status = 200, description = "The secret to hand over", body = Invitation), OfInvitations))]
+    responses((status = 200, description = "The secret to hand over", body = Invitation), InvitationErrors))]
 pub async fn invite(
     node: web::Data<Node>,
-    access: web::Data<Access>,
+    access: web::Data<AccessPolicy>,
     request: HttpRequest,
-    asked: body_limits::Json<InvitationRequest>,
-) -> Result<HttpResponse, Refusal> {
-    let InvitationRequest { for_ms, name } = asked.0;
-    if for_ms == 0 || for_ms > INVITATION_LIMIT_MS {
-        let [longest, asked] = [INVITATION_LIMIT_MS, for_ms].map(|time| duration(Duration::from_millis(time)));
-        let detail = format!("an invitation is open for 1ms to {longest}, not {asked}");
-        return Err(Refusal::new(ProblemCode::BadRequest, detail));
+    invitation_request: body_limits::Json<InvitationRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let InvitationRequest { for_ms, name } = invitation_request.0;
+    if for_ms == 0 || for_ms > MAX_INVITATION_TTL_MS {
+        let [max_ttl, requested] = [MAX_INVITATION_TTL_MS, for_ms].map(|ms| format_duration(Duration::from_millis(ms)));
+        let detail = format!("an invitation is open for 1ms to {max_ttl}, not {requested}");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let id = request_id(&node, &request)?;
-    let nodes = addresses::for_other_machines(&node, &access);
+    let nodes = addresses::external_addresses(&node, &access);
     if let Some(name) = &name {
-        check_name(name).map_err(|why| Refusal::new(ProblemCode::BadRequest, why))?;
+        check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
         if nodes.is_empty() {
             let detail = "these nodes have no address for other machines: start them with `cloud-node up --home`, then invite again; on their \
                           own machine nobody needs an invitation, and behind a proxy `client invite` makes one without a name";
-            return Err(Refusal::new(ProblemCode::Conflict, detail));
+            return Err(ApiError::new(ProblemCode::Conflict, detail));
         }
     }
     let (secret, until) = node.rights.invite(id, for_ms, name.as_deref()).await?;
     let authority = access.authority;
-    let line = name.map(|name| InvitationLine { name, secret, until, authority, nodes }.to_string());
-    json(&Invitation { invitation: secret_text(&secret), until, line }, &request)
+    let line = name.map(|name| InvitationCode { name, secret, until, authority, nodes }.to_string());
+    json(&Invitation { invitation: encode_secret(&secret), until, line }, &request)
 }
 
 /// Remove a user
@@ -151,13 +151,13 @@ pub async fn invite(
         ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
     ),
     security(("admin_token" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChanged), OfSignedWrites))]
+    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn expel(
     node: web::Data<Node>,
     request: HttpRequest,
     user: web::Path<String>,
-) -> Result<HttpResponse, Refusal> {
-    let user = user.parse().map_err(|why: String| Refusal::new(ProblemCode::BadRequest, why))?;
+) -> Result<HttpResponse, ApiError> {
+    let user = user.parse().map_err(|reason: String| ApiError::new(ProblemCode::BadRequest, reason))?;
     let id = request_id(&node, &request)?;
     json(&node.rights.expel(id, user).await?, &request)
 }
@@ -172,13 +172,13 @@ pub async fn expel(
         ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
     ),
     security(("admin_token" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChanged), OfSignedWrites))]
+    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn reset(
     node: web::Data<Node>,
     request: HttpRequest,
     user: web::Path<String>,
-) -> Result<HttpResponse, Refusal> {
-    let user = user.parse().map_err(|why: String| Refusal::new(ProblemCode::BadRequest, why))?;
+) -> Result<HttpResponse, ApiError> {
+    let user = user.parse().map_err(|reason: String| ApiError::new(ProblemCode::BadRequest, reason))?;
     let id = request_id(&node, &request)?;
     json(&node.rights.reset(id, user).await?, &request)
 }

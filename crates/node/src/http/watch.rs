@@ -7,43 +7,43 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::{Stream, stream};
-use image_cloud_base::protocol::kv::{Changed, Item, route};
-use image_cloud_base::protocol::ledger::Change;
+use image_cloud_base::protocol::kv::{KvItem, WatchEvent, route};
+use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use utoipa::IntoParams;
 
 use super::chunked_body;
-use super::error::Refusal;
-use super::openapi_errors::OfWatches;
+use super::error::ApiError;
+use super::openapi_errors::WatchErrors;
 use crate::services::Node;
 
 /// Maximum number of concurrent watchers per node.
-const WATCHERS: usize = 256;
+const MAX_WATCHERS: usize = 256;
 
 /// Maximum number of changes in one chunk of the stream.
-const PIECE_CHANGES: usize = 256;
+const MAX_CHUNK_CHANGES: usize = 256;
 
 /// A chunk ends with the revision that takes it past this size, so that a slow client holds only one chunk in the
 /// connection's buffer.
-const PIECE_BYTES: usize = 256 << 10;
+const TARGET_CHUNK_BYTES: usize = 256 << 10;
 
 /// Idle time after which a keep-alive comment is sent, so that both sides detect dead connections.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// `Retry-After` value when the watcher limit is reached, in milliseconds.
-const FULL_PAUSE_MS: u64 = 1000;
+const RETRY_AFTER_MS: u64 = 1000;
 
 /// Header in which a browser's `EventSource` sends the last received `id` when it reconnects.
 const LAST_EVENT_ID: &str = "last-event-id";
 
 /// Limits the number of concurrent watchers.
-pub struct Places(Arc<Semaphore>);
+pub struct WatchSlots(Arc<Semaphore>);
 
-impl Default for Places {
+impl Default for WatchSlots {
     fn default() -> Self {
-        Places(Arc::new(Semaphore::new(WATCHERS)))
+        WatchSlots(Arc::new(Semaphore::new(MAX_WATCHERS)))
     }
 }
 
@@ -61,81 +61,82 @@ pub struct WatchQuery {
 struct Watcher {
     node: Arc<Node>,
     prefix: Bytes,
-    seen: u64,
+    cursor: u64,
     /// The node's failure count when the stream started. A new failure ends the stream, because changes are lost while
     /// the node is Failed and the client must resubscribe.
     failures: u64,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Watch for changes
 ///
-/// Streams server-sent events. `data` is a `Changed` object in JSON. `id` is the revision up to which all changes have
+/// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes have
 /// been delivered; it is sent at the start, with the last change of each revision, and periodically. While nothing
 /// changes, the server sends keep-alive comment lines, which start with a colon.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
     params(
         ("last-event-id" = Option<u64>, Header, description = "The last `id` of a stream that broke off: goes on behind it, whatever `after` says"),
     ),
-    responses((status = 200, description = "A stream without end", body = String, content_type = "text/event-stream"), OfWatches))]
+    responses((status = 200, description = "A stream without end", body = String, content_type = "text/event-stream"), WatchErrors))]
 pub async fn watch(
     node: web::Data<Node>,
-    places: web::Data<Places>,
+    slots: web::Data<WatchSlots>,
     request: HttpRequest,
     query: web::Query<WatchQuery>,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, ApiError> {
     let WatchQuery { prefix, after } = query.into_inner();
-    let seen = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
-    node.ledger.changes_after(seen, prefix.as_bytes(), 1)?;
-    let Ok(place) = places.0.clone().try_acquire_owned() else {
-        let detail = format!("{WATCHERS} watchers are here already: try another node, or later");
-        return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(FULL_PAUSE_MS).into());
+    let cursor = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
+    node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
+    let Ok(permit) = slots.0.clone().try_acquire_owned() else {
+        let detail = format!("{MAX_WATCHERS} watchers are here already: try another node, or later");
+        return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
     let failures = node.shared.failures();
-    let watcher = Watcher { node: node.into_inner(), prefix: prefix.into(), seen, failures, _place: place };
-    Ok(chunked_body::stream("text/event-stream", events(watcher), &request))
+    let watcher = Watcher { node: node.into_inner(), prefix: prefix.into(), cursor, failures, _permit: permit };
+    Ok(chunked_body::stream("text/event-stream", event_stream(watcher), &request))
 }
 
-fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, Refusal> {
+fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
     let Some(id) = request.headers().get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else { return Ok(None) };
     id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
         let detail = format!("{LAST_EVENT_ID}: {id:?} is no revision: send the last id of the stream, or leave it out");
-        Refusal::new(ProblemCode::BadRequest, detail)
+        ApiError::new(ProblemCode::BadRequest, detail)
     })
 }
 
-fn events(watcher: Watcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    let begun = stream::iter([Ok(Bytes::from(format!("id: {}\n: watching\n\n", watcher.seen)))]);
-    let rest = stream::unfold(watcher, |mut watcher| async {
-        let piece = watcher.next().await?;
-        Some((Ok(piece), watcher))
+fn event_stream(watcher: Watcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
+    let preamble = stream::iter([Ok(Bytes::from(format!("id: {}\n: watching\n\n", watcher.cursor)))]);
+    let updates = stream::unfold(watcher, |mut watcher| async {
+        let chunk = watcher.next_chunk().await?;
+        Some((Ok(chunk), watcher))
     });
-    futures::StreamExt::chain(begun, rest)
+    futures::StreamExt::chain(preamble, updates)
 }
 
 impl Watcher {
     /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
-    async fn next(&mut self) -> Option<Bytes> {
+    async fn next_chunk(&mut self) -> Option<Bytes> {
         loop {
             if self.node.shared.failures() != self.failures {
                 return None;
             }
             // Fails if the watcher lags so far that its revision was compacted. The stream then ends, and the client
             // gets the error when it reconnects.
-            let (changes, seen) = self.node.ledger.changes_after(self.seen, &self.prefix, PIECE_CHANGES).ok()?;
+            let (changes, cursor) =
+                self.node.ledger.changes_after(self.cursor, &self.prefix, MAX_CHUNK_CHANGES).ok()?;
             if !changes.is_empty() {
-                let (piece, told) = piece(changes)?;
-                self.seen = told.unwrap_or(seen);
-                return Some(Bytes::from(piece));
+                let (chunk, resume_after) = encode_chunk(changes)?;
+                self.cursor = resume_after.unwrap_or(cursor);
+                return Some(Bytes::from(chunk));
             }
-            self.seen = seen;
-            let change = tokio::time::timeout(SIGN_OF_LIFE, self.node.ledger.revision_after(seen));
-            let changed = tokio::select! {
-                changed = change => changed,
+            self.cursor = cursor;
+            let wait = tokio::time::timeout(KEEP_ALIVE_INTERVAL, self.node.ledger.wait_for_revision_after(cursor));
+            let result = tokio::select! {
+                result = wait => result,
                 () = self.node.shared.until_stopping() => return None,
             };
-            if changed.is_err() {
-                return Some(Bytes::from(format!("id: {seen}\n: still here\n\n")));
+            if result.is_err() {
+                return Some(Bytes::from(format!("id: {cursor}\n: still here\n\n")));
             }
         }
     }
@@ -146,27 +147,27 @@ impl Watcher {
 ///
 /// Only the last change of a revision carries an `id`, so a client that disconnects mid-revision receives the entire
 /// revision again.
-fn piece(changes: Vec<Change>) -> Option<(String, Option<u64>)> {
-    let mut piece = String::new();
+fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
+    let mut chunk = String::new();
     let mut changes = changes.into_iter().peekable();
     while let Some(change) = changes.next() {
         let revision = change.revision();
         let key = String::from_utf8_lossy(change.key()).into_owned();
         let item = match change {
-            Change::Written(now) => Some(Item::from(now)),
-            Change::Gone { .. } => None,
+            KvChange::Written(entry) => Some(KvItem::from(entry)),
+            KvChange::Gone { .. } => None,
         };
-        let changed = Changed { revision, key, item };
+        let changed = WatchEvent { revision, key, item };
         let is_last = changes.peek().is_none_or(|next| next.revision() != revision);
         if is_last {
-            piece += &format!("id: {revision}\n");
+            chunk += &format!("id: {revision}\n");
         }
-        piece += &format!("data: {}\n\n", serde_json::to_string(&changed).ok()?);
-        if is_last && piece.len() >= PIECE_BYTES && changes.peek().is_some() {
-            return Some((piece, Some(revision)));
+        chunk += &format!("data: {}\n\n", serde_json::to_string(&changed).ok()?);
+        if is_last && chunk.len() >= TARGET_CHUNK_BYTES && changes.peek().is_some() {
+            return Some((chunk, Some(revision)));
         }
     }
-    Some((piece, None))
+    Some((chunk, None))
 }
 
 #[cfg(test)]
@@ -175,23 +176,30 @@ mod tests {
 
     use super::*;
 
-    fn change(revision: u64, key: &str, bytes: usize) -> Change {
+    fn change(revision: u64, key: &str, bytes: usize) -> KvChange {
         let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::from(vec![b'x'; bytes]));
-        Change::Written(KeyValue { key, value, create_revision: 1, mod_revision: revision, version: 1, expires: None })
+        KvChange::Written(KeyValue {
+            key,
+            value,
+            create_revision: 1,
+            mod_revision: revision,
+            version: 1,
+            expires: None,
+        })
     }
 
     #[test]
-    fn only_the_last_change_of_a_revision_says_that_it_is_complete() {
-        let (text, told) = piece(vec![change(7, "a", 1), change(7, "b", 1), change(9, "c", 1)]).unwrap();
+    fn only_last_change_of_revision_has_id() {
+        let (text, resume_after) = encode_chunk(vec![change(7, "a", 1), change(7, "b", 1), change(9, "c", 1)]).unwrap();
         let ids: Vec<bool> = text.split_terminator("\n\n").map(|event| event.starts_with("id: ")).collect();
-        assert_eq!((ids, told), (vec![false, true, true], None));
+        assert_eq!((ids, resume_after), (vec![false, true, true], None));
     }
 
     #[test]
-    fn a_piece_ends_behind_a_whole_revision() {
-        let half = PIECE_BYTES / 2 + 1;
+    fn chunk_ends_on_revision_boundary() {
+        let half = TARGET_CHUNK_BYTES / 2 + 1;
         let changes = vec![change(7, "a", half), change(7, "b", half), change(7, "c", half), change(9, "d", 1)];
-        let (text, told) = piece(changes).unwrap();
-        assert_eq!((text.matches("data: ").count(), told), (3, Some(7)));
+        let (text, resume_after) = encode_chunk(changes).unwrap();
+        assert_eq!((text.matches("data: ").count(), resume_after), (3, Some(7)));
     }
 }

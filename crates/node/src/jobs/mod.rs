@@ -3,6 +3,7 @@
 mod queue;
 mod workers;
 
-pub use queue::{Desk, JobOrder, Reservation};
+pub(crate) use queue::ResponseGuard;
+pub use queue::{JobQueue, JobRequest, Reservation};
 pub(crate) use workers::random_bytes;
-pub use workers::{Tools, start_workers};
+pub use workers::{WorkerContext, start_workers};

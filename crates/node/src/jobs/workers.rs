@@ -9,18 +9,18 @@ use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use bytes::Bytes;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::{scheduling, time};
-use image_cloud_core::admission::Done;
+use image_cloud_core::admission::CompletedJob;
 use image_cloud_image::{
-    ClusterId, Cover, DataKey, ImageError, ImageNonce, Limits, Scratch, SealKeys, SealOptions, Task,
+    BufferPool, ClusterId, Cover, DataKey, ImageError, ImageNonce, ImageTask, Limits, SealKeys, SealOptions,
 };
 
-use super::queue::Order;
-use crate::state::Keys;
+use super::queue::WorkItem;
+use crate::state::KeyCache;
 
 /// Keys, limits and settings shared by all workers.
-pub struct Tools {
+pub struct WorkerContext {
     /// The cluster keys that wrap headers.
-    pub keys: Arc<Keys>,
+    pub keys: Arc<KeyCache>,
     /// Unset until the node learns the cluster ID. Seal jobs fail until then.
     pub cluster_id: OnceLock<ClusterId>,
     /// The image that a sealed file displays, e.g. *Access Denied*.
@@ -32,68 +32,72 @@ pub struct Tools {
 
 /// An actor that processes image jobs on its own thread.
 pub struct Worker {
-    tools: Arc<Tools>,
-    scratch: Scratch,
+    worker_context: Arc<WorkerContext>,
+    scratch: BufferPool,
 }
 
 /// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
-pub fn start_workers(count: u32, tools: &Arc<Tools>) -> Addr<Worker> {
-    let tools = Arc::clone(tools);
-    SyncArbiter::start(count as usize, move || Worker { tools: Arc::clone(&tools), scratch: Scratch::default() })
+pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<Worker> {
+    let worker_context = Arc::clone(worker_context);
+    SyncArbiter::start(count as usize, move || Worker {
+        worker_context: Arc::clone(&worker_context),
+        scratch: BufferPool::default(),
+    })
 }
 
 impl Actor for Worker {
     type Context = SyncContext<Self>;
 
     fn started(&mut self, _context: &mut Self::Context) {
-        scheduling::bulk_in_the_background();
+        scheduling::set_background_scheduling();
     }
 }
 
-impl Handler<Order> for Worker {
-    type Result = Result<Done, Problem>;
+impl Handler<WorkItem> for Worker {
+    type Result = Result<CompletedJob, Problem>;
 
-    fn handle(&mut self, order: Order, _context: &mut Self::Context) -> Self::Result {
-        let Order { mut ticket, work, image, permit } = order;
-        ticket.start();
+    fn handle(&mut self, item: WorkItem, _context: &mut Self::Context) -> Self::Result {
+        let WorkItem { ticket: mut job_permit, work: task, image, permit } = item;
+        job_permit.start();
         let started = time::now();
         // If a decoder panics on a malicious file, only that request fails.
-        let result = catch_unwind(AssertUnwindSafe(|| self.perform(&work, &image)));
+        let result = catch_unwind(AssertUnwindSafe(|| self.process(&task, &image)));
         drop(permit);
-        let finished = result.unwrap_or_else(|_| {
-            self.scratch = Scratch::default();
+        let output = result.unwrap_or_else(|_| {
+            self.scratch = BufferPool::default();
             Err(Problem::new(ProblemCode::BadImage, "the decoder gave up on this file; it is damaged or hostile"))
         })?;
-        let rest = self.tools.simulated_delay.saturating_sub(time::now().since(started));
-        if !rest.is_zero() {
-            std::thread::sleep(rest);
+        let remaining_delay = self.worker_context.simulated_delay.saturating_sub(time::now().since(started));
+        if !remaining_delay.is_zero() {
+            std::thread::sleep(remaining_delay);
         }
-        Ok(ticket.finish(Bytes::from(finished), work, &image))
+        Ok(job_permit.finish(Bytes::from(output), task, &image))
     }
 }
 
 impl Worker {
-    fn perform(&mut self, work: &Task, file: &[u8]) -> Result<Vec<u8>, Problem> {
-        let tools = &self.tools;
+    fn process(&mut self, task: &ImageTask, file: &[u8]) -> Result<Vec<u8>, Problem> {
+        let worker_context = &self.worker_context;
         let image_error = |error: ImageError| error.problem();
-        match work {
-            Task::Label { label, form } => {
-                image_cloud_image::label(file, label, &tools.limits, *form, &mut self.scratch).map_err(image_error)
+        match task {
+            ImageTask::Label { label, form } => {
+                image_cloud_image::label(file, label, &worker_context.limits, *form, &mut self.scratch)
+                    .map_err(image_error)
             }
-            Task::Seal { form, name, terms } => {
-                let Some(cluster_id) = tools.cluster_id.get() else {
+            ImageTask::Seal { form, name, terms } => {
+                let Some(cluster_id) = worker_context.cluster_id.get() else {
                     let detail =
                         "this node has not learned the cluster id yet: it locks pictures after the first election";
                     return Err(Problem::new(ProblemCode::NoClusterId, detail));
                 };
                 let keys = SealKeys {
-                    cluster_key: tools.keys.current(),
+                    cluster_key: worker_context.keys.current(),
                     cluster_id: *cluster_id,
                     image_nonce: ImageNonce(random_bytes()?),
                     data_key: DataKey(random_bytes()?),
                 };
-                let options = SealOptions { cover: tools.cover.clone(), form: *form, terms: terms.clone() };
-                image_cloud_image::seal(file, name, &keys, &options, &tools.limits, &mut self.scratch)
+                let options = SealOptions { cover: worker_context.cover.clone(), form: *form, terms: terms.clone() };
+                image_cloud_image::seal(file, name, &keys, &options, &worker_context.limits, &mut self.scratch)
                     .map_err(image_error)
             }
         }
@@ -103,7 +107,7 @@ impl Worker {
 /// Returns cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N], Problem> {
     let mut bytes = [0; N];
-    let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Problem::new(ProblemCode::Internal, "the system gave no random bytes"))?;
+    let result = SystemRandom::new().fill(&mut bytes);
+    result.map_err(|_| Problem::new(ProblemCode::Internal, "the system gave no random bytes"))?;
     Ok(bytes)
 }

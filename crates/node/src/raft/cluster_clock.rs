@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::status::WrongClock;
-use image_cloud_base::protocol::user::Date;
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::protocol::status::ClockSkew;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::ledger::MajorityClock;
 use image_cloud_core::membership::Membership;
 use parking_lot::{Mutex, MutexGuard};
@@ -15,34 +15,34 @@ use tokio::sync::watch;
 /// The clock readings that this node has received from the members. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct ClusterClock {
-    me: MemberId,
+    local_member: MemberId,
     memberships: watch::Receiver<Membership>,
     clocks: Arc<Mutex<MajorityClock>>,
 }
 
 impl ClusterClock {
-    pub fn new(me: MemberId, memberships: watch::Receiver<Membership>) -> ClusterClock {
-        ClusterClock { me, memberships, clocks: Arc::default() }
+    pub fn new(local_member: MemberId, memberships: watch::Receiver<Membership>) -> ClusterClock {
+        ClusterClock { local_member, memberships, clocks: Arc::default() }
     }
 
-    /// Records that `member`'s wall clock read `shown` at local monotonic time `at`.
-    pub fn hear(&self, member: MemberId, shown: Date, at: Moment) {
-        self.clocks().hear(member, shown, at);
+    /// Records that `member`'s wall clock read `reading` at local monotonic time `received_at`.
+    pub fn record_reading(&self, member: MemberId, reading: UnixMillis, received_at: MonotonicTime) {
+        self.clocks().observe(member, reading, received_at);
     }
 
-    /// Returns the cluster time, or `None` until a majority has reported its clocks. `ledger` is the timestamp of the
-    /// last applied entry. See [`MajorityClock::date`].
-    pub fn date(&self, ledger: Date) -> Option<Date> {
+    /// Returns the cluster time, or `None` until a majority has reported its clocks. `last_applied` is the timestamp of the
+    /// last applied entry. See [`MajorityClock::cluster_time`].
+    pub fn now(&self, last_applied: UnixMillis) -> Option<UnixMillis> {
         let (now, membership) = (time::now(), self.memberships.borrow());
         let mut clocks = self.clocks();
-        clocks.hear(self.me, Date(time::unix_millis()), now);
-        clocks.date(now, &membership.voters, ledger)
+        clocks.observe(self.local_member, UnixMillis(time::unix_millis()), now);
+        clocks.cluster_time(now, &membership.voters, last_applied)
     }
 
     /// Returns the members whose clocks are persistently skewed. Empty while the cluster time is unknown.
-    pub fn wrong(&self, ledger: Date) -> Vec<WrongClock> {
-        let date = self.date(ledger);
-        date.map_or_else(Vec::new, |date| self.clocks().wrong(time::now(), date))
+    pub fn skewed_clocks(&self, last_applied: UnixMillis) -> Vec<ClockSkew> {
+        let cluster_time = self.now(last_applied);
+        cluster_time.map_or_else(Vec::new, |cluster_time| self.clocks().skewed_clocks(time::now(), cluster_time))
     }
 
     fn clocks(&self) -> MutexGuard<'_, MajorityClock> {

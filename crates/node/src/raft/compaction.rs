@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-pub(crate) use image_cloud_core::compaction::Limits;
+pub(crate) use image_cloud_core::compaction::CompactionLimits;
 
 use image_cloud_base::time;
-use image_cloud_core::compaction::{Compaction, Seen};
+use image_cloud_core::compaction::{Compaction, LogStats};
 
-use crate::raft::RaftSettings;
-use crate::raft::group::Group;
-use crate::raft::log_store::{LogBytes, LogDisk};
-use crate::raft::types::{Tokio, position};
+use crate::raft::RaftConfig;
+use crate::raft::group::RaftGroup;
+use crate::raft::log_store::{LogSize, WeakLogStore};
+use crate::raft::types::{Tokio, log_position};
 
 /// Interval between log size checks. A log growing at 100 MiB/s overshoots its limit by at most 5 MiB.
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-impl From<&RaftSettings> for Limits {
-    fn from(settings: &RaftSettings) -> Self {
-        Limits {
+impl From<&RaftConfig> for CompactionLimits {
+    fn from(settings: &RaftConfig) -> Self {
+        CompactionLimits {
             entries: settings.snapshot_after,
             bytes: settings.snapshot_after_bytes,
             age: settings.snapshot_after_time,
@@ -33,26 +33,32 @@ impl From<&RaftSettings> for Limits {
 
 /// Triggers snapshots and purges the log until the log is closed or Raft stops. About `keep_bytes` of snapshotted
 /// entries are retained for lagging followers.
-pub(crate) async fn compact(group: Group<Tokio>, disk: LogDisk, limits: Limits, keep_bytes: u64) {
+pub(crate) async fn run_compaction(
+    group: RaftGroup<Tokio>,
+    disk: WeakLogStore,
+    limits: CompactionLimits,
+    keep_bytes: u64,
+) {
     let measure = || {
-        let LogBytes { held, written } = disk.bytes()?;
+        let LogSize { on_disk: held, total_written: written } = disk.size()?;
         let metrics = group.raft().data_metrics().borrow_watched().clone();
-        let (applied, snapshot) = (position(metrics.last_applied).length, position(metrics.snapshot).length);
-        let state = group.machine().applied().state.ledger().footprint_bytes();
-        Some((Seen { held, written, state, applied, snapshot }, position(metrics.purged).length))
+        let (applied, snapshot) = (log_position(metrics.last_applied).length, log_position(metrics.snapshot).length);
+        let state_bytes = group.machine().applied().state.ledger().footprint_bytes();
+        Some((LogStats { held, written, state: state_bytes, applied, snapshot }, log_position(metrics.purged).length))
     };
-    let Some((seen, _)) = measure() else { return };
-    let mut compaction = Compaction::new(limits, time::now(), seen);
+    let Some((stats, _)) = measure() else { return };
+    let mut compaction = Compaction::new(limits, time::now(), stats);
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
-        let Some((seen, purged)) = measure() else { return };
-        if compaction.step(time::now(), seen) && group.raft().trigger().snapshot().await.is_err() {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some((stats, purged)) = measure() else { return };
+        if compaction.step(time::now(), stats) && group.raft().trigger().snapshot().await.is_err() {
             return;
         }
-        let snapshot = seen.snapshot.checked_sub(1);
-        let upto = snapshot.filter(|_| seen.held > keep_bytes).and_then(|last| disk.dispensable(keep_bytes, last));
-        if let Some(upto) = upto.filter(|upto| *upto >= purged)
-            && group.raft().trigger().purge_log(upto).await.is_err()
+        let snapshot = stats.snapshot.checked_sub(1);
+        let up_to =
+            snapshot.filter(|_| stats.held > keep_bytes).and_then(|last| disk.last_purgeable_index(keep_bytes, last));
+        if let Some(up_to) = up_to.filter(|up_to| *up_to >= purged)
+            && group.raft().trigger().purge_log(up_to).await.is_err()
         {
             return;
         }

@@ -53,7 +53,7 @@ pub enum CampaignError {
 
 /// Failure to start a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum HandOverError {
+pub enum LeadershipTransferError {
     #[error("raft did not answer within {} ms", .0.as_millis())]
     Hung(Duration),
     #[error(transparent)]
@@ -78,7 +78,7 @@ pub enum HashError {
     Codec(#[from] CodecError),
 }
 
-fn full(limit: u64) -> String {
+fn full_message(limit: u64) -> String {
     match limit {
         0 => "too little room is left on the disk of the node that leads: make room there (`client status` shows it), or delete keys".to_owned(),
         limit => format!("the ledger is full: it may hold {} MiB (limits.ledger_mib); delete keys or remove images first", limit >> 20),
@@ -101,7 +101,7 @@ pub enum ProposeError {
     #[error("too many writes wait already")]
     Overloaded,
     /// The ledger or the disk is full. The command was not accepted.
-    #[error("{}", full(*.limit))]
+    #[error("{}", full_message(*.limit))]
     Full {
         /// The ledger's size limit in bytes, or 0 if the disk is full.
         limit: u64,

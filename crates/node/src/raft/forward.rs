@@ -8,28 +8,28 @@ use std::sync::atomic::Ordering;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::frame::Lane;
-use image_cloud_base::protocol::ledger::{Caller, Write};
+use image_cloud_base::protocol::frame::RaftLane;
+use image_cloud_base::protocol::ledger::{Caller, WriteCommand};
 
 use super::RaftNode;
 use crate::raft::error::ProposeError;
-use crate::raft::forward_response::{NotWritten, Written};
-use crate::raft::group::ANSWER_LIMIT;
+use crate::raft::forward_response::{AppliedWrite, ForwardError};
+use crate::raft::group::REQUEST_TIMEOUT;
 use crate::raft::messages::{Request, Response};
-use crate::raft::network::{self, CallError};
+use crate::raft::network::{self, RaftRpcError};
 
 /// Commits a write locally if this node is the leader, and otherwise forwards it to the leader.
-pub(super) async fn write(node: &RaftNode, write: Write) -> Result<Written, ProposeError> {
+pub(super) async fn write(node: &RaftNode, write: WriteCommand) -> Result<AppliedWrite, ProposeError> {
     let group = &node.group;
-    let leader = match group.must_lead() {
+    let leader = match group.ensure_leader() {
         Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
-        _ => return write_here(node, write).await,
+        _ => return write_locally(node, write).await,
     };
-    match call(node, leader, Request::Write(Box::new(write))).await? {
-        Ok(Response::Written(written)) => Ok(written?),
-        Err(CallError::Refused { .. }) => Err(ProposeError::NotLeader { leader: None }),
-        Err(CallError::Transport(_)) => Err(ProposeError::LeaderLost),
-        Ok(_) => Err(ProposeError::Unknown(CallError::WrongAnswer { to: leader }.to_string())),
+    match call_leader(node, leader, Request::Write(Box::new(write))).await? {
+        Ok(Response::Written(result)) => Ok(result?),
+        Err(RaftRpcError::Rejected { .. }) => Err(ProposeError::NotLeader { leader: None }),
+        Err(RaftRpcError::Transport(_)) => Err(ProposeError::LeaderLost),
+        Ok(_) => Err(ProposeError::Unknown(RaftRpcError::UnexpectedResponse { to: leader }.to_string())),
         Err(error) => Err(ProposeError::Unknown(error.to_string())),
     }
 }
@@ -37,11 +37,11 @@ pub(super) async fn write(node: &RaftNode, write: Write) -> Result<Written, Prop
 /// Waits until this node has applied all entries committed before the call.
 pub(super) async fn read_barrier(node: &RaftNode) -> Result<(), ProposeError> {
     let group = &node.group;
-    let leader = match group.must_lead() {
+    let leader = match group.ensure_leader() {
         Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
         _ => return group.read_barrier().await,
     };
-    match call(node, leader, Request::ReadIndex).await {
+    match call_leader(node, leader, Request::ReadIndex).await {
         Ok(Ok(Response::ReadIndex(entries))) => group.wait_until_applied(entries?).await,
         // ReadIndex has no side effects, so the caller can retry on the next leader.
         _ => Err(ProposeError::NotLeader { leader: None }),
@@ -49,33 +49,36 @@ pub(super) async fn read_barrier(node: &RaftNode) -> Result<(), ProposeError> {
 }
 
 /// Sends a request to the leader. Aborts on a leader change, because the old leader may be unresponsive.
-async fn call(
+async fn call_leader(
     node: &RaftNode,
     leader: MemberId,
     request: Request,
-) -> Result<Result<Response, CallError>, ProposeError> {
+) -> Result<Result<Response, RaftRpcError>, ProposeError> {
     node.forwarded_calls.fetch_add(1, Ordering::Relaxed);
     let group = &node.group;
     let mut views = node.views();
-    let is_replaced = views.wait_for(|view| view.leader.is_some_and(|now| now != leader.node));
+    let leader_changed = views.wait_for(|view| view.leader.is_some_and(|current| current != leader.node));
     tokio::select! {
-        answer = network::call(group.transport(), group.me(), leader, Lane::Write, request, ANSWER_LIMIT) => Ok(answer),
-        Ok(_) = is_replaced => Err(ProposeError::LeaderLost),
+        response = network::call(group.transport(), group.me(), leader, RaftLane::Write, request, REQUEST_TIMEOUT) => Ok(response),
+        Ok(_) = leader_changed => Err(ProposeError::LeaderLost),
     }
 }
 
 /// Handles a write that another member forwarded to this leader.
-pub(super) fn take(node: &RaftNode, write: Write) -> BoxFuture<'static, Result<Written, NotWritten>> {
+pub(super) fn handle_forwarded_write(
+    node: &RaftNode,
+    write: WriteCommand,
+) -> BoxFuture<'static, Result<AppliedWrite, ForwardError>> {
     let node = node.clone();
-    async move { write_here(&node, write).await.map_err(NotWritten::from) }.boxed()
+    async move { write_locally(&node, write).await.map_err(ForwardError::from) }.boxed()
 }
 
-async fn write_here(node: &RaftNode, write: Write) -> Result<Written, ProposeError> {
+async fn write_locally(node: &RaftNode, write: WriteCommand) -> Result<AppliedWrite, ProposeError> {
     let caller = write.caller;
-    let answer = node.write(write).await?;
+    let result = node.write(write).await?;
     let keys = match caller {
         Caller::User(user) => node.read(|ledger| ledger.user(user)).1.map(|user| user.keys),
         Caller::Anyone | Caller::Administrator => None,
     };
-    Ok(Written { answer, keys })
+    Ok(AppliedWrite { answer: result, keys })
 }

@@ -1,6 +1,6 @@
 //! Wire format of the leader's response to a forwarded write.
 
-use image_cloud_base::protocol::ledger::Answer;
+use image_cloud_base::protocol::ledger::CommandResult;
 use image_cloud_base::protocol::user::UserKeys;
 use serde::{Deserialize, Serialize};
 
@@ -9,15 +9,16 @@ use crate::raft::error::ProposeError;
 /// The result of a write, with the caller's keys as of the time it was applied or later. Secrets in the result are
 /// sealed only to these keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
-    pub answer: Answer,
+#[serde(rename = "Written")]
+pub struct AppliedWrite {
+    pub answer: CommandResult,
     /// `None` if the caller was not a user.
     pub keys: Option<UserKeys>,
 }
 
 /// Wire format of a [`ProposeError`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NotWritten {
+pub enum ForwardError {
     /// The receiver is not the leader.
     NotLeader,
     /// The leader cannot reach a quorum.
@@ -33,28 +34,28 @@ pub enum NotWritten {
     Unknown(String),
 }
 
-impl From<ProposeError> for NotWritten {
-    fn from(error: ProposeError) -> NotWritten {
+impl From<ProposeError> for ForwardError {
+    fn from(error: ProposeError) -> ForwardError {
         match error {
-            ProposeError::NotLeader { .. } => NotWritten::NotLeader,
-            ProposeError::NoQuorum => NotWritten::NoQuorum,
-            ProposeError::Overloaded => NotWritten::Overloaded,
-            ProposeError::Full { limit } => NotWritten::Full { limit },
-            ProposeError::Unknown(why) => NotWritten::Unknown(why),
-            error @ (ProposeError::LeaderLost | ProposeError::Stopped(_)) => NotWritten::Unknown(error.to_string()),
+            ProposeError::NotLeader { .. } => ForwardError::NotLeader,
+            ProposeError::NoQuorum => ForwardError::NoQuorum,
+            ProposeError::Overloaded => ForwardError::Overloaded,
+            ProposeError::Full { limit } => ForwardError::Full { limit },
+            ProposeError::Unknown(reason) => ForwardError::Unknown(reason),
+            error @ (ProposeError::LeaderLost | ProposeError::Stopped(_)) => ForwardError::Unknown(error.to_string()),
         }
     }
 }
 
-impl From<NotWritten> for ProposeError {
-    fn from(error: NotWritten) -> ProposeError {
+impl From<ForwardError> for ProposeError {
+    fn from(error: ForwardError) -> ProposeError {
         match error {
             // The response carries no leader hint.
-            NotWritten::NotLeader => ProposeError::NotLeader { leader: None },
-            NotWritten::NoQuorum => ProposeError::NoQuorum,
-            NotWritten::Overloaded => ProposeError::Overloaded,
-            NotWritten::Full { limit } => ProposeError::Full { limit },
-            NotWritten::Unknown(why) => ProposeError::Unknown(why),
+            ForwardError::NotLeader => ProposeError::NotLeader { leader: None },
+            ForwardError::NoQuorum => ProposeError::NoQuorum,
+            ForwardError::Overloaded => ProposeError::Overloaded,
+            ForwardError::Full { limit } => ProposeError::Full { limit },
+            ForwardError::Unknown(reason) => ProposeError::Unknown(reason),
         }
     }
 }

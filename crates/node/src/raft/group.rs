@@ -11,13 +11,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::Campaign;
-use image_cloud_base::protocol::frame::Lane;
-use image_cloud_base::protocol::ledger::Write;
-use image_cloud_base::protocol::membership::{NEARLY_CAUGHT_UP, Place};
+use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::frame::RaftLane;
+use image_cloud_base::protocol::ledger::WriteCommand;
+use image_cloud_base::protocol::membership::{MAX_CATCH_UP_LAG, MemberAddresses};
 use image_cloud_base::protocol::status::Leadership;
-use image_cloud_base::time::{self, Moment};
-use image_cloud_core::membership::connection_policy::{CallerStatus, Kind, admit};
+use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_core::membership::connection_policy::{CallerStatus, RaftRequestKind, admit};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError,
@@ -30,140 +30,142 @@ use openraft::type_config::alias::InstantOf;
 use openraft::{AsyncRuntime, Config, Instant, Raft, ServerState, SnapshotPolicy};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::raft::error::{CampaignError, HandOverError, ProposeError, RaftError};
-use crate::raft::forward_response::{NotWritten, Written};
-use crate::raft::messages::{Appended, Chunk, Envelope, NotTransferred, Request, Response, Transfer};
-use crate::raft::network::{self, LinkHealths, MESSAGE_ENTRIES, Network, RaftTransport};
-use crate::raft::read_index::LeadChecks;
-use crate::raft::state_machine::Machine;
-use crate::raft::types::{Command, Snapshot, SnapshotMeta, Types, Vote, position};
-use crate::raft::vote_tracker::Ballot;
-use crate::raft::{Applied, RaftSettings};
+use crate::raft::error::{CampaignError, LeadershipTransferError, ProposeError, RaftError};
+use crate::raft::forward_response::{AppliedWrite, ForwardError};
+use crate::raft::messages::{
+    AppendResponse, Envelope, Request, Response, SnapshotChunk, TransferError, TransferRequest,
+};
+use crate::raft::network::{self, MAX_APPEND_ENTRIES, Network, RaftTransport, ReplicationHealth};
+use crate::raft::read_index::ReadIndexBatcher;
+use crate::raft::state_machine::StateMachine;
+use crate::raft::types::{Command, Snapshot, SnapshotMeta, TypeConfig, Vote, log_position};
+use crate::raft::vote_tracker::VoteTracker;
+use crate::raft::{AppliedCommand, RaftConfig};
 
 /// Timeout for election-related calls to the local Raft instance, so that one stuck call cannot block the next round.
-pub const ELECTION_WAIT: Duration = Duration::from_millis(100);
+pub const LOCAL_RAFT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Timeout for a peer, at any distance, to report its last log position. A leadership transfer needs this response and
 /// must still finish within its own 800 ms limit.
-pub const ANSWER_WAIT: Duration = Duration::from_millis(600);
+pub const PEER_RPC_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// End-to-end timeout for a write or read on any node, including waits for the leader, a quorum and a leader change.
 /// After it, a write's outcome is unknown.
-pub const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the error for a write that exceeded `ANSWER_LIMIT`.
-pub fn no_answer_in_time() -> ProposeError {
-    ProposeError::Unknown(format!("no answer within {} s", ANSWER_LIMIT.as_secs()))
+/// Returns the error for a write that exceeded `REQUEST_TIMEOUT`.
+pub fn request_timeout_error() -> ProposeError {
+    ProposeError::Unknown(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))
 }
 
 /// Timeout for a quorum to confirm leadership during a read.
-const READ_WAIT: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long [`Group::loses_entries_to`] keeps reporting a link that lost entries.
-const LOSS_REPORTED_FOR: Duration = Duration::from_secs(30);
+/// How long [`RaftGroup::loses_entries_to`] keeps reporting a link that lost entries.
+const ENTRY_LOSS_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum size of a snapshot accepted from a leader.
-const SNAPSHOT_LIMIT_BYTES: u64 = codec::SNAPSHOT_LIMIT_BYTES as u64;
+const MAX_SNAPSHOT_BYTES: u64 = codec::MAX_SNAPSHOT_BYTES as u64;
 
 /// A handle to this node's Raft instance. Clones share the same state.
-pub struct Group<R: AsyncRuntime> {
-    raft: Raft<Types<R>, Machine>,
+pub struct RaftGroup<R: AsyncRuntime> {
+    raft: Raft<TypeConfig<R>, StateMachine>,
     me: MemberId,
-    machine: Machine,
+    machine: StateMachine,
     transport: Arc<dyn RaftTransport>,
-    ballot: Arc<Ballot>,
+    votes: Arc<VoteTracker>,
     is_silent: Arc<AtomicBool>,
     round_trip_micros: Arc<AtomicU64>,
-    ways: LinkHealths,
+    replication_health: ReplicationHealth,
     /// How long a leader is considered live after its last message or its last quorum acknowledgment.
-    leader_known: Duration,
-    incoming: Arc<Mutex<Option<Incoming>>>,
+    leader_contact_ttl: Duration,
+    partial_snapshot: Arc<Mutex<Option<PartialSnapshot>>>,
     /// The leader that sent the most recently accepted append or snapshot.
-    heard: Arc<Mutex<Option<Heard<R>>>>,
-    lead_checks: LeadChecks,
+    last_contact: Arc<Mutex<Option<LastLeaderContact<R>>>>,
+    read_index_batcher: ReadIndexBatcher,
 }
 
-impl<R: AsyncRuntime> Clone for Group<R> {
+impl<R: AsyncRuntime> Clone for RaftGroup<R> {
     fn clone(&self) -> Self {
-        Group {
+        RaftGroup {
             raft: self.raft.clone(),
             me: self.me,
             machine: self.machine.clone(),
             transport: self.transport.clone(),
-            ballot: self.ballot.clone(),
+            votes: self.votes.clone(),
             is_silent: self.is_silent.clone(),
             round_trip_micros: self.round_trip_micros.clone(),
-            ways: self.ways.clone(),
-            leader_known: self.leader_known,
-            incoming: self.incoming.clone(),
-            heard: self.heard.clone(),
-            lead_checks: self.lead_checks.clone(),
+            replication_health: self.replication_health.clone(),
+            leader_contact_ttl: self.leader_contact_ttl,
+            partial_snapshot: self.partial_snapshot.clone(),
+            last_contact: self.last_contact.clone(),
+            read_index_batcher: self.read_index_batcher.clone(),
         }
     }
 }
 
 /// The sender and time of the last accepted append or snapshot. The time is recorded on two clocks: Raft's, which a
 /// simulation can control, and the node's.
-struct Heard<R: AsyncRuntime> {
+struct LastLeaderContact<R: AsyncRuntime> {
     leader: MemberId,
-    at: InstantOf<Types<R>>,
-    moment: Moment,
+    raft_time: InstantOf<TypeConfig<R>>,
+    node_time: MonotonicTime,
 }
 
 /// A snapshot that is still being received.
-struct Incoming {
+struct PartialSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     bytes: Vec<u8>,
 }
 
-impl<R: AsyncRuntime> Group<R> {
-    /// Starts Raft on the given storage. `snapshots` is openraft's own snapshot policy; on a real node,
+impl<R: AsyncRuntime> RaftGroup<R> {
+    /// Starts Raft on the given storage. `snapshot_policy` is openraft's own snapshot policy; on a real node,
     /// `raft/compaction.rs` triggers snapshots instead.
     ///
     /// # Errors
     /// Returns [`RaftError::Settings`] for invalid timings, and [`RaftError::Stopped`] if openraft fails to start.
-    pub async fn start<L: RaftLogStorage<Types<R>>>(
-        settings: &RaftSettings,
-        snapshots: SnapshotPolicy,
+    pub async fn start<L: RaftLogStorage<TypeConfig<R>>>(
+        settings: &RaftConfig,
+        snapshot_policy: SnapshotPolicy,
         transport: Arc<dyn RaftTransport>,
         log_store: L,
-        machine: Machine,
-    ) -> Result<Group<R>, RaftError> {
+        machine: StateMachine,
+    ) -> Result<RaftGroup<R>, RaftError> {
         let me = settings.member;
-        let ballot = Arc::new(Ballot::default());
+        let votes = Arc::new(VoteTracker::default());
         let (is_silent, round_trip_micros) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
-        let ways = LinkHealths::default();
+        let replication_health = ReplicationHealth::default();
         let network = Network {
-            me,
+            local_id: me,
             transport: transport.clone(),
-            ballot: ballot.clone(),
-            is_silent: is_silent.clone(),
+            ballot: votes.clone(),
+            is_muted: is_silent.clone(),
             round_trip_micros: round_trip_micros.clone(),
-            ways: ways.clone(),
+            replication_health: replication_health.clone(),
         };
-        let config = Arc::new(configuration(settings, snapshots)?);
+        let config = Arc::new(build_config(settings, snapshot_policy)?);
         let raft = Raft::new(me, config, network, log_store, machine.clone())
             .await
             .map_err(|error| RaftError::Stopped { node: me, error: error.to_string() })?;
-        Ok(Group {
+        Ok(RaftGroup {
             raft,
             me,
             machine,
             transport,
-            ballot,
+            votes,
             is_silent,
             round_trip_micros,
-            ways,
-            leader_known: settings.election_max,
-            incoming: Arc::default(),
-            heard: Arc::default(),
-            lead_checks: LeadChecks::default(),
+            replication_health,
+            leader_contact_ttl: settings.election_max,
+            partial_snapshot: Arc::default(),
+            last_contact: Arc::default(),
+            read_index_batcher: ReadIndexBatcher::default(),
         })
     }
 
     /// Returns the underlying openraft handle, for views and tests.
-    pub fn raft(&self) -> &Raft<Types<R>, Machine> {
+    pub fn raft(&self) -> &Raft<TypeConfig<R>, StateMachine> {
         &self.raft
     }
 
@@ -172,7 +174,7 @@ impl<R: AsyncRuntime> Group<R> {
     }
 
     /// Returns the state machine.
-    pub fn machine(&self) -> &Machine {
+    pub fn machine(&self) -> &StateMachine {
         &self.machine
     }
 
@@ -194,63 +196,63 @@ impl<R: AsyncRuntime> Group<R> {
     /// Whether entries that this node sent to `member` were lost in the last 30 seconds although heartbeats arrived.
     /// This node may no longer be the leader.
     pub fn loses_entries_to(&self, member: MemberId) -> bool {
-        let ways = self.ways.lock();
-        let lost = ways.get(&member).and_then(|way| way.lost_entries);
-        lost.is_some_and(|at| time::now().since(at) < LOSS_REPORTED_FOR)
+        let replication_health = self.replication_health.lock();
+        let last_loss = replication_health.get(&member).and_then(|health| health.last_append_loss);
+        last_loss.is_some_and(|lost_at| time::now().since(lost_at) < ENTRY_LOSS_TTL)
     }
 
     /// Returns this node's current term and last log position.
     ///
     /// # Errors
     /// Fails if Raft has stopped.
-    pub async fn log_end(&self) -> Result<(Term, LogPosition), Fatal<Types<R>>> {
-        let end = |state: &openraft::RaftState<Types<R>>| {
-            (Term(state.vote_ref().leader_id().term), position(state.log_ids.last().copied()))
+    pub async fn log_end(&self) -> Result<(Term, LogPosition), Fatal<TypeConfig<R>>> {
+        let read_position = |state: &openraft::RaftState<TypeConfig<R>>| {
+            (Term(state.vote_ref().leader_id().term), log_position(state.log_ids.last().copied()))
         };
-        self.raft.with_raft_state(end).await
+        self.raft.with_raft_state(read_position).await
     }
 
-    pub(crate) fn ballot(&self) -> &Ballot {
-        &self.ballot
+    pub(crate) fn votes(&self) -> &VoteTracker {
+        &self.votes
     }
 
     /// Returns the time at which this node last accepted an append, heartbeat or snapshot from a leader.
-    pub fn last_append(&self) -> Option<Moment> {
-        self.heard().as_ref().map(|heard| heard.moment)
+    pub fn last_append(&self) -> Option<MonotonicTime> {
+        self.last_contact().as_ref().map(|contact| contact.node_time)
     }
 
     /// Bootstraps a cluster by writing the first log entry with these members and their addresses. Several nodes can
     /// safely do so with the same members.
-    pub async fn initialise(&self, members: BTreeMap<MemberId, Place>) -> Result<(), CampaignError> {
+    pub async fn initialize(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), CampaignError> {
         if members.is_empty() {
             return Err(CampaignError::NoMembers);
         }
-        match within::<R, _>(self.raft.initialize(members)).await? {
+        match with_timeout::<R, _>(self.raft.initialize(members)).await? {
             Ok(()) => Ok(()),
             Err(ApiError::APIError(InitializeError::NotAllowed(error))) => {
                 Err(CampaignError::AlreadyInitialised { term: Term(error.vote.leader_id().term) })
             }
             Err(ApiError::APIError(InitializeError::NotInMembers(_))) => Err(CampaignError::NotAMember { me: self.me }),
-            Err(ApiError::Fatal(fatal)) => Err(self.stopped(&fatal).into()),
+            Err(ApiError::Fatal(fatal)) => Err(self.to_raft_error(&fatal).into()),
         }
     }
 
     /// Starts a campaign for leadership. `Ok` means only that it has started; the result appears in the views.
     ///
-    /// [`Campaign::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node then
+    /// [`CampaignKind::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node then
     /// campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease to
     /// expire. They still vote at most once per term and compare logs.
-    pub async fn campaign(&self, campaign: Campaign, vacancy: Option<Leadership>) -> Result<(), CampaignError> {
+    pub async fn campaign(&self, campaign: CampaignKind, vacancy: Option<Leadership>) -> Result<(), CampaignError> {
         match campaign {
-            Campaign::Initialise => Err(CampaignError::NoMembers),
-            Campaign::PreVote => self.ask_for_votes().await,
-            Campaign::AgreedDeath => self.take_over(vacancy.ok_or(CampaignError::NoVacancy)?).await,
+            CampaignKind::Initialise => Err(CampaignError::NoMembers),
+            CampaignKind::PreVote => self.campaign_with_pre_vote().await,
+            CampaignKind::AgreedDeath => self.campaign_for_vacancy(vacancy.ok_or(CampaignError::NoVacancy)?).await,
         }
     }
 
-    async fn take_over(&self, vacancy: Leadership) -> Result<(), CampaignError> {
+    async fn campaign_for_vacancy(&self, vacancy: Leadership) -> Result<(), CampaignError> {
         let state = self.raft.with_raft_state(|state| *state.vote_ref());
-        let vote = within::<R, _>(state).await?.map_err(|fatal| self.stopped(&fatal))?;
+        let vote = with_timeout::<R, _>(state).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
         let latest = Term(vote.leader_id().term);
         let other_leader = vote.is_committed() && vote.leader_id().voted_for.node != vacancy.node;
         if latest != vacancy.term || other_leader {
@@ -261,7 +263,7 @@ impl<R: AsyncRuntime> Group<R> {
         // With a position, openraft would wait for an append from the old leader, which never arrives if that leader
         // failed right after its first heartbeat.
         let request = TransferLeaderRequest::new(vote, self.me, None);
-        match within::<R, _>(self.raft.handle_transfer_leader(request)).await? {
+        match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
             Ok(Ok(())) => Ok(()),
             // This node was the leader before a restart. openraft has stepped down, but the persisted vote still marks
             // the node as leader, and in that state openraft rejects every transfer. A regular campaign works if all
@@ -269,10 +271,10 @@ impl<R: AsyncRuntime> Group<R> {
             Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
                 if expected.leader_id() == actual.leader_id() =>
             {
-                self.ask_for_votes().await
+                self.campaign_with_pre_vote().await
             }
-            Ok(Err(refused)) => Err(CampaignError::Refused(refused.to_string())),
-            Err(fatal) => Err(self.stopped(&fatal).into()),
+            Ok(Err(error)) => Err(CampaignError::Refused(error.to_string())),
+            Err(fatal) => Err(self.to_raft_error(&fatal).into()),
         }
     }
 
@@ -281,17 +283,17 @@ impl<R: AsyncRuntime> Group<R> {
     /// Does nothing while this node's vote requests are outstanding. Voters grant a pre-vote immediately but must fsync
     /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
     /// one.
-    async fn ask_for_votes(&self) -> Result<(), CampaignError> {
+    async fn campaign_with_pre_vote(&self) -> Result<(), CampaignError> {
         // openraft gives a vote request three quarters of the shortest election timeout.
         let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
         let awaits_votes = self.raft.with_raft_state(move |state| {
             state.server_state == ServerState::Candidate
-                && state.vote_last_modified().is_some_and(|voted| voted.elapsed() < vote_timeout)
+                && state.vote_last_modified().is_some_and(|voted_at| voted_at.elapsed() < vote_timeout)
         });
-        if within::<R, _>(awaits_votes).await?.map_err(|fatal| self.stopped(&fatal))? {
+        if with_timeout::<R, _>(awaits_votes).await?.map_err(|fatal| self.to_raft_error(&fatal))? {
             return Ok(());
         }
-        within::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.stopped(&fatal).into())
+        with_timeout::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.to_raft_error(&fatal).into())
     }
 
     /// Transfers leadership to a voter that is reachable and caught up, apart from in-flight entries. The result
@@ -302,35 +304,35 @@ impl<R: AsyncRuntime> Group<R> {
     ///
     /// # Errors
     /// On error, no transfer was started.
-    pub async fn hand_over(&self, to: MemberId) -> Result<(), HandOverError> {
+    pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
         let state = self.raft.with_raft_state(|state| {
             let voters = state.membership_state.effective().voter_ids().collect::<BTreeSet<_>>();
             (state.server_state, Term(state.vote_ref().leader_id().term), state.log_ids.last().copied(), voters)
         });
-        let (role, term, last_log, voters) = within::<R, _>(state)
+        let (role, term, last_log, voters) = with_timeout::<R, _>(state)
             .await
-            .map_err(|Hung| HandOverError::Hung(ELECTION_WAIT))?
-            .map_err(|fatal| self.stopped(&fatal))?;
+            .map_err(|RaftTimeout| LeadershipTransferError::Hung(LOCAL_RAFT_TIMEOUT))?
+            .map_err(|fatal| self.to_raft_error(&fatal))?;
         if role != ServerState::Leader {
-            return Err(HandOverError::NotLeader);
+            return Err(LeadershipTransferError::NotLeader);
         }
         if to == self.me || !voters.contains(&to) {
-            return Err(HandOverError::NotAVoter { to });
+            return Err(LeadershipTransferError::NotAVoter { to });
         }
         // Probe the target first: if it is down, openraft would wait forever and reject all writes meanwhile.
-        let not_ready = |why: String| HandOverError::NotReady { to, why };
-        let (their_term, their_log) = self.position_of(to).await.map_err(not_ready)?;
-        let own_log = position(last_log);
+        let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
+        let (target_term, target_log) = self.query_position(to).await.map_err(not_ready)?;
+        let local_log = log_position(last_log);
         // The target waits for the missing entries before it campaigns, for at most the minimum election timeout.
-        let is_close = their_log.length + NEARLY_CAUGHT_UP >= own_log.length;
-        if their_term != term || !is_close {
-            let have = format!("its log ends at {their_log} in term {their_term}");
-            return Err(not_ready(format!("{have}, this one at {own_log} in term {term}")));
+        let is_caught_up = target_log.length + MAX_CATCH_UP_LAG >= local_log.length;
+        if target_term != term || !is_caught_up {
+            let target_position = format!("its log ends at {target_log} in term {target_term}");
+            return Err(not_ready(format!("{target_position}, this one at {local_log} in term {term}")));
         }
-        match within::<R, _>(self.raft.trigger().transfer_leader(to)).await {
-            Ok(asked) => asked.map_err(|fatal| self.stopped(&fatal).into()),
+        match with_timeout::<R, _>(self.raft.trigger().transfer_leader(to)).await {
+            Ok(result) => result.map_err(|fatal| self.to_raft_error(&fatal).into()),
             // The transfer may or may not have started. The result appears in the views.
-            Err(Hung) => Ok(()),
+            Err(RaftTimeout) => Ok(()),
         }
     }
 
@@ -339,16 +341,18 @@ impl<R: AsyncRuntime> Group<R> {
     ///
     /// # Errors
     /// On error, no transfer was started.
-    pub async fn hand_over_without_entries(&self, to: MemberId) -> Result<(), HandOverError> {
+    pub async fn force_transfer_leadership(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
         let state = self.raft.with_raft_state(|state| (state.server_state, *state.vote_ref()));
-        let state = within::<R, _>(state).await.map_err(|Hung| HandOverError::Hung(ELECTION_WAIT))?;
-        let (role, vote) = state.map_err(|fatal| self.stopped(&fatal))?;
+        let state = with_timeout::<R, _>(state)
+            .await
+            .map_err(|RaftTimeout| LeadershipTransferError::Hung(LOCAL_RAFT_TIMEOUT))?;
+        let (role, vote) = state.map_err(|fatal| self.to_raft_error(&fatal))?;
         if role != ServerState::Leader {
-            return Err(HandOverError::NotLeader);
+            return Err(LeadershipTransferError::NotLeader);
         }
-        let not_ready = |why: String| HandOverError::NotReady { to, why };
-        let transfer = Request::Transfer(Transfer { from: vote, to, last_log: None });
-        match network::call(self.transport.as_ref(), self.me, to, Lane::Vote, transfer, ANSWER_WAIT).await {
+        let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
+        let transfer = Request::Transfer(TransferRequest { from: vote, to, last_log: None });
+        match network::call(self.transport.as_ref(), self.me, to, RaftLane::Vote, transfer, PEER_RPC_TIMEOUT).await {
             Ok(Response::Transfer(Ok(()))) => Ok(()),
             Ok(_) => Err(not_ready("it knows of another leader".to_owned())),
             Err(error) => Err(not_ready(error.to_string())),
@@ -357,17 +361,17 @@ impl<R: AsyncRuntime> Group<R> {
 
     /// Returns the reachable subset of `members`, including this node. Probes each one, because a node that just failed
     /// still has a recent heartbeat.
-    pub async fn answering(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
-        let ask = |member: MemberId| async move {
-            let answers = member == self.me || self.position_of(member).await.is_ok();
-            answers.then_some(member)
+    pub async fn reachable_members(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
+        let probe = |member: MemberId| async move {
+            let is_reachable = member == self.me || self.query_position(member).await.is_ok();
+            is_reachable.then_some(member)
         };
-        futures::future::join_all(members.iter().copied().map(ask)).await.into_iter().flatten().collect()
+        futures::future::join_all(members.iter().copied().map(probe)).await.into_iter().flatten().collect()
     }
 
-    async fn position_of(&self, to: MemberId) -> Result<(Term, LogPosition), String> {
-        let (transport, question) = (self.transport.as_ref(), Request::Position);
-        match network::call(transport, self.me, to, Lane::Vote, question, ANSWER_WAIT).await {
+    async fn query_position(&self, to: MemberId) -> Result<(Term, LogPosition), String> {
+        let (transport, request) = (self.transport.as_ref(), Request::Position);
+        match network::call(transport, self.me, to, RaftLane::Vote, request, PEER_RPC_TIMEOUT).await {
             Ok(Response::Position { term, last_log }) => Ok((term, last_log)),
             Ok(_) => Err("it answered with something else".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -383,7 +387,7 @@ impl<R: AsyncRuntime> Group<R> {
     ///
     /// # Errors
     /// Returns [`ProposeError::NotLeader`], with the leader if it is known.
-    pub fn must_lead(&self) -> Result<(), ProposeError> {
+    pub fn ensure_leader(&self) -> Result<(), ProposeError> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.state {
@@ -395,22 +399,24 @@ impl<R: AsyncRuntime> Group<R> {
 
     /// Returns the leader hint from an openraft error. Returns `None` during a leadership transfer, because the hint is
     /// then a successor that is not the leader yet.
-    pub(crate) fn leader_of(&self, refusal: &ForwardToLeader<Types<R>>) -> Option<MemberId> {
-        let leads = refusal.reason == ForwardReason::NotLeader;
-        refusal.leader_id.filter(|&leader| leads && leader != self.me)
+    pub(crate) fn leader_hint(&self, error: &ForwardToLeader<TypeConfig<R>>) -> Option<MemberId> {
+        let is_known = error.reason == ForwardReason::NotLeader;
+        error.leader_id.filter(|&leader| is_known && leader != self.me)
     }
 
     /// Appends a command on the leader and waits until it is committed and applied.
-    pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
-        let written = Types::<R>::timeout(ANSWER_LIMIT, self.raft.client_write(command)).await;
-        match written {
-            Ok(Ok(response)) => Ok(Applied { position: position(Some(response.log_id)), outcome: response.data }),
+    pub async fn propose(&self, command: Command) -> Result<AppliedCommand, ProposeError> {
+        let result = TypeConfig::<R>::timeout(REQUEST_TIMEOUT, self.raft.client_write(command)).await;
+        match result {
+            Ok(Ok(response)) => {
+                Ok(AppliedCommand { position: log_position(Some(response.log_id)), outcome: response.data })
+            }
             Ok(Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { leader: self.leader_of(&forward) })
+                Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) })
             }
             Ok(Err(ApiError::APIError(error))) => Err(ProposeError::Unknown(error.to_string())),
-            Ok(Err(ApiError::Fatal(fatal))) => Err(self.stopped(&fatal).into()),
-            Err(_) => Err(no_answer_in_time()),
+            Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
+            Err(_) => Err(request_timeout_error()),
         }
     }
 
@@ -424,19 +430,19 @@ impl<R: AsyncRuntime> Group<R> {
     /// Returns [`ProposeError::NotLeader`], [`ProposeError::NoQuorum`] or [`ProposeError::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         let group = self.clone();
-        self.lead_checks.share::<R, _>(move || async move { group.confirm_lead().await }).await
+        self.read_index_batcher.join_round::<R, _>(move || async move { group.confirm_leadership().await }).await
     }
 
-    async fn confirm_lead(&self) -> Result<(), ProposeError> {
-        match Types::<R>::timeout(READ_WAIT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
+    async fn confirm_leadership(&self) -> Result<(), ProposeError> {
+        match TypeConfig::<R>::timeout(READ_INDEX_TIMEOUT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ApiError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { leader: self.leader_of(&forward) })
+                Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) })
             }
             Ok(Err(ApiError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
                 Err(ProposeError::NoQuorum)
             }
-            Ok(Err(ApiError::Fatal(fatal))) => Err(self.stopped(&fatal).into()),
+            Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
         }
     }
 
@@ -446,38 +452,42 @@ impl<R: AsyncRuntime> Group<R> {
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last = entries.checked_sub(1);
-        let applied = self.raft.wait(Some(READ_WAIT)).applied_index_at_least(last, "a read").await;
+        let applied = self.raft.wait(Some(READ_INDEX_TIMEOUT)).applied_index_at_least(last, "a read").await;
         applied.map(drop).map_err(|_| ProposeError::Overloaded)
     }
 
     /// Handles an RPC that `caller` sent with [`RaftTransport::call`]. The response is empty only if it cannot be
     /// encoded.
     ///
-    /// `writes` executes writes that were forwarded to the leader.
+    /// `handle_write` executes writes that were forwarded to the leader.
     pub async fn receive(
         &self,
         caller: MemberId,
         request: Vec<u8>,
-        writes: impl FnOnce(Write) -> BoxFuture<'static, Result<Written, NotWritten>>,
+        handle_write: impl FnOnce(WriteCommand) -> BoxFuture<'static, Result<AppliedWrite, ForwardError>>,
     ) -> Vec<u8> {
         let response = match codec::decode::<Envelope>(&request) {
             Ok(Envelope { to, from, .. }) if to != self.me => {
                 verbose!("node {}: node {from} means {to}, another incarnation of this disk", self.me);
                 Response::Refused(format!("node {} lives here now, not {to}", self.me))
             }
-            Ok(envelope) => match admit(caller, envelope.from, kind_of(&envelope.request), self.status_of(caller)) {
-                Ok(()) => {
-                    let answer = match envelope {
-                        Envelope { request: Request::Write(write), .. } => Ok(Response::Written(writes(*write).await)),
-                        envelope => self.answer(envelope).await,
-                    };
-                    answer.unwrap_or_else(|fatal| Response::Refused(self.stopped(&fatal).to_string()))
+            Ok(envelope) => {
+                match admit(caller, envelope.from, request_kind(&envelope.request), self.caller_status(caller)) {
+                    Ok(()) => {
+                        let result = match envelope {
+                            Envelope { request: Request::Write(write), .. } => {
+                                Ok(Response::Written(handle_write(*write).await))
+                            }
+                            envelope => self.handle_request(envelope).await,
+                        };
+                        result.unwrap_or_else(|fatal| Response::Refused(self.to_raft_error(&fatal).to_string()))
+                    }
+                    Err(reason) => {
+                        log::warn!("node {}: refused a request of Raft: {reason}", self.me);
+                        Response::Refused(reason.to_string())
+                    }
                 }
-                Err(why) => {
-                    log::warn!("node {}: refused a request of Raft: {why}", self.me);
-                    Response::Refused(why.to_string())
-                }
-            },
+            }
             Err(error) => Response::Refused(error.to_string()),
         };
         codec::encode(&response).unwrap_or_default()
@@ -485,7 +495,7 @@ impl<R: AsyncRuntime> Group<R> {
 
     /// Returns whether `caller` is a member, removed or unknown. Runs on every request, so the common case only
     /// compares a few IDs and copies nothing.
-    fn status_of(&self, caller: MemberId) -> CallerStatus {
+    fn caller_status(&self, caller: MemberId) -> CallerStatus {
         let is_member = {
             let server = self.raft.server_metrics();
             let server = server.borrow_watched();
@@ -496,54 +506,57 @@ impl<R: AsyncRuntime> Group<R> {
         if is_member {
             return CallerStatus::Member;
         }
-        let (mut this_life, mut any_life) = (false, false);
+        let (mut incarnation_removed, mut node_removed) = (false, false);
         for removed in self.machine.applied().state.removed() {
-            this_life |= removed == caller;
-            any_life |= removed.node == caller.node;
+            incarnation_removed |= removed == caller;
+            node_removed |= removed.node == caller.node;
         }
-        let is_removed = this_life || (any_life && self.knows_a_leader_other_than(caller));
+        let is_removed = incarnation_removed || (node_removed && self.has_leader_other_than(caller));
         if is_removed { CallerStatus::Removed } else { CallerStatus::Unknown }
     }
 
     /// Whether this node is a leader with a quorum, or follows a leader other than `caller`. If not, `caller` may have
     /// been re-added while this node was offline, and may be its only source of that update.
-    fn knows_a_leader_other_than(&self, caller: MemberId) -> bool {
+    fn has_leader_other_than(&self, caller: MemberId) -> bool {
         let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
         if is_leader {
-            let is_alone = self.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 1;
+            let is_sole_voter = self.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 1;
             let acknowledged = self.raft.data_metrics().borrow_watched().last_quorum_acked;
-            return is_alone || acknowledged.is_some_and(|at| at.elapsed() < self.leader_known);
+            return is_sole_voter || acknowledged.is_some_and(|acked_at| acked_at.elapsed() < self.leader_contact_ttl);
         }
-        self.heard().as_ref().is_some_and(|heard| heard.leader != caller && heard.at.elapsed() < self.leader_known)
+        self.last_contact()
+            .as_ref()
+            .is_some_and(|contact| contact.leader != caller && contact.raft_time.elapsed() < self.leader_contact_ttl)
     }
 
-    async fn answer(&self, envelope: Envelope) -> Result<Response, Fatal<Types<R>>> {
+    async fn handle_request(&self, envelope: Envelope) -> Result<Response, Fatal<TypeConfig<R>>> {
         let from = envelope.from;
         Ok(match envelope.request {
             Request::Append(request) => {
-                let appended = Appended::from(self.raft.append_entries(request.into()).await.map_err(fatal)?);
-                if !matches!(appended, Appended::HigherVote(_)) {
-                    self.note_append(from);
+                let appended =
+                    AppendResponse::from(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
+                if !matches!(appended, AppendResponse::HigherVote(_)) {
+                    self.record_leader_contact(from);
                 }
                 Response::Append(appended)
             }
-            Request::Vote(request) => Response::Vote(self.raft.vote(request.into()).await.map_err(fatal)?.into()),
+            Request::Vote(request) => Response::Vote(self.raft.vote(request.into()).await.map_err(into_fatal)?.into()),
             Request::PreVote(request) => {
-                Response::Vote(self.raft.pre_vote(request.into()).await.map_err(fatal)?.into())
+                Response::Vote(self.raft.pre_vote(request.into()).await.map_err(into_fatal)?.into())
             }
             Request::Transfer(request) => {
-                let request = self.without_needless_wait(request.into()).await?;
+                let request = self.skip_wait_if_caught_up(request.into()).await?;
                 let transferred = self.raft.handle_transfer_leader(request).await?;
-                Response::Transfer(transferred.map_err(NotTransferred::from))
+                Response::Transfer(transferred.map_err(TransferError::from))
             }
-            Request::Chunk(chunk) => match self.assemble(chunk) {
+            Request::Chunk(chunk) => match self.append_chunk(chunk) {
                 Ok(Some((vote, snapshot))) => {
                     let response = self.raft.install_full_snapshot(vote, snapshot).await?;
-                    self.note_append(from);
+                    self.record_leader_contact(from);
                     Response::Installed { vote: response.vote }
                 }
                 Ok(None) => Response::Chunk,
-                Err(why) => Response::Refused(why),
+                Err(reason) => Response::Refused(reason),
             },
             Request::Write(_) => Response::Refused("a write is none of Raft's own requests".to_owned()),
             Request::Position => {
@@ -551,8 +564,8 @@ impl<R: AsyncRuntime> Group<R> {
                 Response::Position { term, last_log }
             }
             Request::ReadIndex => {
-                let applied = self.read_barrier().await.map(|()| position(self.machine.applied().last).length);
-                Response::ReadIndex(applied.map_err(NotWritten::from))
+                let applied = self.read_barrier().await.map(|()| log_position(self.machine.applied().last).length);
+                Response::ReadIndex(applied.map_err(ForwardError::from))
             }
         })
     }
@@ -562,49 +575,52 @@ impl<R: AsyncRuntime> Group<R> {
     /// openraft would wait for that position to be appended during the current run, even if it was persisted earlier. A
     /// freshly restarted node would then wait a full election timeout, which defeats the transfer. The position needs
     /// no separate fsync, because the campaign's vote is synced after it in the same log.
-    async fn without_needless_wait(
+    async fn skip_wait_if_caught_up(
         &self,
-        request: TransferLeaderRequest<Types<R>>,
-    ) -> Result<TransferLeaderRequest<Types<R>>, Fatal<Types<R>>> {
+        request: TransferLeaderRequest<TypeConfig<R>>,
+    ) -> Result<TransferLeaderRequest<TypeConfig<R>>, Fatal<TypeConfig<R>>> {
         let (vote, expected) = (*request.from_leader(), request.last_log_id().copied());
-        let has_it = move |state: &openraft::RaftState<Types<R>>| {
+        let check_log = move |state: &openraft::RaftState<TypeConfig<R>>| {
             *state.vote_ref() == vote && state.log_ids.last().copied() >= expected
         };
-        let has_it = *request.to_node_id() == self.me && self.raft.with_raft_state(has_it).await?;
-        Ok(if has_it { TransferLeaderRequest::new(vote, self.me, None) } else { request })
+        let has_entry = *request.to_node_id() == self.me && self.raft.with_raft_state(check_log).await?;
+        Ok(if has_entry { TransferLeaderRequest::new(vote, self.me, None) } else { request })
     }
 
-    fn note_append(&self, leader: MemberId) {
-        *self.heard() = Some(Heard { leader, at: Types::<R>::now(), moment: time::now() });
+    fn record_leader_contact(&self, leader: MemberId) {
+        *self.last_contact() =
+            Some(LastLeaderContact { leader, raft_time: TypeConfig::<R>::now(), node_time: time::now() });
     }
 
-    fn heard(&self) -> MutexGuard<'_, Option<Heard<R>>> {
-        self.heard.lock()
+    fn last_contact(&self) -> MutexGuard<'_, Option<LastLeaderContact<R>>> {
+        self.last_contact.lock()
     }
 
     /// Appends a chunk to the partial snapshot. Returns the snapshot once it is complete.
-    fn assemble(&self, chunk: Chunk) -> Result<Option<(Vote, Snapshot)>, String> {
-        let Chunk { vote, meta, offset, total, bytes } = chunk;
-        if total > SNAPSHOT_LIMIT_BYTES {
-            return Err(format!("a snapshot of {total} bytes is over the limit of {SNAPSHOT_LIMIT_BYTES}"));
+    fn append_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
+        let SnapshotChunk { vote, meta, offset, total, bytes } = chunk;
+        if total > MAX_SNAPSHOT_BYTES {
+            return Err(format!("a snapshot of {total} bytes is over the limit of {MAX_SNAPSHOT_BYTES}"));
         }
-        let mut incoming = self.incoming.lock();
+        let mut partial_snapshot = self.partial_snapshot.lock();
         if offset == 0 {
-            *incoming = Some(Incoming { vote, meta: meta.clone(), bytes: Vec::new() });
+            *partial_snapshot = Some(PartialSnapshot { vote, meta: meta.clone(), bytes: Vec::new() });
         }
-        let fits = |incoming: &&mut Incoming| {
-            incoming.vote == vote && incoming.meta == meta && incoming.bytes.len() as u64 == offset
+        let is_contiguous = |partial: &&mut PartialSnapshot| {
+            partial.vote == vote && partial.meta == meta && partial.bytes.len() as u64 == offset
         };
-        let Some(current) = incoming.as_mut().filter(fits) else {
-            *incoming = None;
+        let Some(current) = partial_snapshot.as_mut().filter(is_contiguous) else {
+            *partial_snapshot = None;
             return Err(format!("a chunk of a snapshot at {offset} does not follow the one before it"));
         };
         current.bytes.extend_from_slice(&bytes.0);
         if (current.bytes.len() as u64) < total {
             return Ok(None);
         }
-        let whole = incoming.take().map(|whole| (whole.vote, Snapshot { meta: whole.meta, snapshot: whole.bytes }));
-        Ok(whole)
+        let complete = partial_snapshot
+            .take()
+            .map(|complete| (complete.vote, Snapshot { meta: complete.meta, snapshot: complete.bytes }));
+        Ok(complete)
     }
 
     /// Stops Raft. The log closes shortly afterward, when its last handle is dropped.
@@ -614,7 +630,7 @@ impl<R: AsyncRuntime> Group<R> {
         }
     }
 
-    pub(crate) fn stopped(&self, fatal: &Fatal<Types<R>>) -> RaftError {
+    pub(crate) fn to_raft_error(&self, fatal: &Fatal<TypeConfig<R>>) -> RaftError {
         let node = self.me;
         let Fatal::StorageError(fault) = fatal else {
             return RaftError::Stopped { node, error: fatal.to_string() };
@@ -628,58 +644,58 @@ impl<R: AsyncRuntime> Group<R> {
 
 /// Classifies a request and identifies its claimed sender. Every openraft request carries the vote of its leader or
 /// candidate.
-fn kind_of(request: &Request) -> Kind {
-    let by = |vote: &Vote| vote.leader_id().voted_for;
+fn request_kind(request: &Request) -> RaftRequestKind {
+    let sender = |vote: &Vote| vote.leader_id().voted_for;
     match request {
-        Request::Append(request) => Kind::By(by(&request.vote)),
-        Request::Vote(request) | Request::PreVote(request) => Kind::By(by(&request.vote)),
-        Request::Chunk(chunk) => Kind::By(by(&chunk.vote)),
-        Request::Transfer(request) => Kind::Transfer(by(&request.from)),
-        Request::Position | Request::ReadIndex => Kind::Question,
-        Request::Write(_) => Kind::Write,
+        Request::Append(request) => RaftRequestKind::By(sender(&request.vote)),
+        Request::Vote(request) | Request::PreVote(request) => RaftRequestKind::By(sender(&request.vote)),
+        Request::Chunk(chunk) => RaftRequestKind::By(sender(&chunk.vote)),
+        Request::Transfer(request) => RaftRequestKind::Transfer(sender(&request.from)),
+        Request::Position | Request::ReadIndex => RaftRequestKind::Question,
+        Request::Write(_) => RaftRequestKind::Write,
     }
 }
 
-fn fatal<R: AsyncRuntime>(error: ApiError<Types<R>>) -> Fatal<Types<R>> {
+fn into_fatal<R: AsyncRuntime>(error: ApiError<TypeConfig<R>>) -> Fatal<TypeConfig<R>> {
     match error {
         ApiError::Fatal(fatal) => fatal,
         ApiError::APIError(never) => match never {},
     }
 }
 
-/// A call to the local Raft instance exceeded [`ELECTION_WAIT`].
-struct Hung;
+/// A call to the local Raft instance exceeded [`LOCAL_RAFT_TIMEOUT`].
+struct RaftTimeout;
 
-impl From<Hung> for CampaignError {
-    fn from(Hung: Hung) -> Self {
-        CampaignError::Hung(ELECTION_WAIT)
+impl From<RaftTimeout> for CampaignError {
+    fn from(RaftTimeout: RaftTimeout) -> Self {
+        CampaignError::Hung(LOCAL_RAFT_TIMEOUT)
     }
 }
 
-async fn within<R: AsyncRuntime, F: Future + Send>(future: F) -> Result<F::Output, Hung> {
-    R::timeout(ELECTION_WAIT, future).await.map_err(|_| Hung)
+async fn with_timeout<R: AsyncRuntime, F: Future + Send>(future: F) -> Result<F::Output, RaftTimeout> {
+    R::timeout(LOCAL_RAFT_TIMEOUT, future).await.map_err(|_| RaftTimeout)
 }
 
 /// Converts the settings to an openraft configuration.
 ///
 /// An openraft voter waits for the leader lease and then for a random timeout. Each gets half of our election timeout,
 /// so that a new leader is elected within the maximum timeout. A heartbeat times out after one heartbeat interval.
-fn configuration(settings: &RaftSettings, snapshots: SnapshotPolicy) -> Result<Config, RaftError> {
+fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolicy) -> Result<Config, RaftError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     // Tests use very short timings, which the lower bounds keep consistent.
-    let shortest = (settings.election_min / 2).max(Duration::from_millis(3));
+    let min_timeout = (settings.election_min / 2).max(Duration::from_millis(3));
     Config {
         cluster_name: format!("node {}", settings.member.node),
-        heartbeat_interval: millis(settings.heartbeat.min(shortest / 2)),
-        election_timeout_min: millis(shortest),
-        election_timeout_max: millis(settings.lease()).max(millis(shortest) + 1),
+        heartbeat_interval: millis(settings.heartbeat.min(min_timeout / 2)),
+        election_timeout_min: millis(min_timeout),
+        election_timeout_max: millis(settings.lease()).max(millis(min_timeout) + 1),
         enable_elect: settings.native_elections,
         enable_pre_vote: Some(true),
         // A restarted leader must campaign like any other node. It may have lost unsynced entries that it sent in the
         // same term and that a quorum has since committed.
         enable_leader_restore: Some(false),
-        max_payload_entries: MESSAGE_ENTRIES,
-        snapshot_policy: snapshots,
+        max_payload_entries: MAX_APPEND_ENTRIES,
+        snapshot_policy,
         max_in_snapshot_log_to_keep: settings.keep_after_snapshot,
         // Minimize the per-entry timing buffer, which only a disabled openraft feature uses.
         log_stage_capacity: Some(1),

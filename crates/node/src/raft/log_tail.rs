@@ -4,38 +4,38 @@ use std::io;
 use std::path::Path;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::log_tail::{LogEnd, LogEntry};
+use image_cloud_base::protocol::log_tail::{LogEntry, LogTail};
 use image_cloud_core::election::RaftView;
 
-use crate::raft::entry_display::described;
-use crate::raft::log_store::{LogDisk, LogFiles, read_files};
-use crate::raft::types::{Entry, position};
+use crate::raft::entry_display::describe_entry;
+use crate::raft::log_store::{LogDump, WeakLogStore, read_files};
+use crate::raft::types::{Entry, log_position};
 
 /// Number of entries per read. An entry can be as large as a megabyte.
-const READ_AT_ONCE: u64 = 16;
+const READ_BATCH_SIZE: u64 = 16;
 
 /// Bounds the scan when most entries only advance the ledger time and are filtered out.
-const LOOKED_AT: u64 = 10_000;
+const MAX_SCANNED_ENTRIES: u64 = 10_000;
 
 /// Describes up to `limit` of the most recent log entries of a running node.
-pub(super) async fn of_running(
-    log: &LogDisk,
+pub(super) async fn tail_from_running_node(
+    log: &WeakLogStore,
     node: NodeId,
     view: &RaftView,
-    last: usize,
-    all: bool,
-) -> io::Result<LogEnd> {
+    limit: usize,
+    include_all: bool,
+) -> io::Result<LogTail> {
     let length = view.last_log.length;
     let (mut from, mut entries) = (length, Vec::new());
-    while entries.len() < last && length - from < LOOKED_AT {
-        let read = log.entries(from.saturating_sub(READ_AT_ONCE)..from).await?;
+    while entries.len() < limit && length - from < MAX_SCANNED_ENTRIES {
+        let batch = log.entries(from.saturating_sub(READ_BATCH_SIZE)..from).await?;
         // Earlier entries have been compacted into a snapshot.
-        let Some(first) = read.first() else { break };
+        let Some(first) = batch.first() else { break };
         from = first.log_id.index();
-        entries.extend(read.iter().rev().filter_map(|entry| described(entry, all)));
+        entries.extend(batch.iter().rev().filter_map(|entry| describe_entry(entry, include_all)));
     }
     // Applied entries are known to be committed. Later entries may conflict with the majority's log.
-    Ok(finished(node, view.applied, from, length, entries, last))
+    Ok(build_tail(node, view.applied, from, length, entries, limit))
 }
 
 /// Describes up to `limit` of the most recent log entries in a data directory. Read-only, and safe to call while the
@@ -43,20 +43,21 @@ pub(super) async fn of_running(
 ///
 /// # Errors
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
-pub fn of_directory(directory: &Path, node: NodeId, last: usize, all: bool) -> io::Result<LogEnd> {
-    let LogFiles { committed, purged, entries } = read_files(&directory.join("log"))?;
-    let ends_at = entries.last().map(|entry: &Entry| entry.log_id).or(purged);
-    let described = entries.iter().rev().filter_map(|entry| described(entry, all)).take(last).collect();
-    let from = position(purged).length;
-    Ok(finished(node, position(committed).length, from, position(ends_at).length, described, last))
+pub fn tail_from_directory(directory: &Path, node: NodeId, limit: usize, include_all: bool) -> io::Result<LogTail> {
+    let LogDump { committed, purged, entries } = read_files(&directory.join("log"))?;
+    let last_log_id = entries.last().map(|entry: &Entry| entry.log_id).or(purged);
+    let descriptions =
+        entries.iter().rev().filter_map(|entry| describe_entry(entry, include_all)).take(limit).collect();
+    let from = log_position(purged).length;
+    Ok(build_tail(node, log_position(committed).length, from, log_position(last_log_id).length, descriptions, limit))
 }
 
 /// Builds the result from `entries`, which is ordered newest first and may exceed the limit. The scan covered all
 /// entries after `from`.
-fn finished(node: NodeId, commit: u64, from: u64, length: u64, mut entries: Vec<LogEntry>, last: usize) -> LogEnd {
-    let is_full = entries.len() >= last;
-    entries.truncate(last);
+fn build_tail(node: NodeId, commit: u64, from: u64, length: u64, mut entries: Vec<LogEntry>, limit: usize) -> LogTail {
+    let is_full = entries.len() >= limit;
+    entries.truncate(limit);
     entries.reverse();
     let from = entries.first().filter(|_| is_full).map_or(from + 1, |first| first.entry);
-    LogEnd { node, commit, from, length, entries }
+    LogTail { node, commit, from, length, entries }
 }

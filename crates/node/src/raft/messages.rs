@@ -2,16 +2,16 @@
 //! its versions, and nodes on different releases must interoperate.
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::frame::Opaque;
-use image_cloud_base::protocol::ledger::Write;
+use image_cloud_base::protocol::frame::OpaqueBytes;
+use image_cloud_base::protocol::ledger::WriteCommand;
 use openraft::AsyncRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::raft::forward_response::{NotWritten, Written};
-use crate::raft::types::{Entry, LogId, SnapshotMeta, Types, Vote};
+use crate::raft::forward_response::{AppliedWrite, ForwardError};
+use crate::raft::types::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// A request addressed to a specific incarnation of a node. Any other incarnation at the same address must reject it.
 #[derive(Serialize, Deserialize)]
@@ -23,24 +23,24 @@ pub struct Envelope {
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    Append(Append),
-    Vote(AskForVote),
-    PreVote(AskForVote),
-    Transfer(Transfer),
-    Chunk(Chunk),
+    Append(AppendRequest),
+    Vote(RequestVoteRequest),
+    PreVote(RequestVoteRequest),
+    Transfer(TransferRequest),
+    Chunk(SnapshotChunk),
     /// Requests the receiver's last log position, e.g. before a leadership transfer.
     Position,
     /// A write forwarded to the leader. The sender has verified its signature.
-    Write(Box<Write>),
+    Write(Box<WriteCommand>),
     /// Requests the read index: the number of entries a member must apply before serving a linearizable read.
     ReadIndex,
 }
 
 #[derive(Serialize, Deserialize)]
 pub enum Response {
-    Append(Appended),
-    Vote(Voted),
-    Transfer(Result<(), NotTransferred>),
+    Append(AppendResponse),
+    Vote(RequestVoteResponse),
+    Transfer(Result<(), TransferError>),
     /// The chunk was stored and more are expected.
     Chunk,
     Installed {
@@ -52,14 +52,15 @@ pub enum Response {
     },
     /// The request was rejected.
     Refused(String),
-    Written(Result<Written, NotWritten>),
+    Written(Result<AppliedWrite, ForwardError>),
     /// The number of entries the requester must apply before reading.
-    ReadIndex(Result<u64, NotWritten>),
+    ReadIndex(Result<u64, ForwardError>),
 }
 
 /// Raft's `AppendEntries` request. Without entries, it is a heartbeat or a commit notification.
 #[derive(Serialize, Deserialize)]
-pub struct Append {
+#[serde(rename = "Append")]
+pub struct AppendRequest {
     pub vote: Vote,
     /// The entry preceding `entries`.
     pub previous: Option<LogId>,
@@ -68,16 +69,17 @@ pub struct Append {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Appended {
+#[serde(rename = "Appended")]
+pub enum AppendResponse {
     All,
     UpTo(Option<LogId>),
-    /// The follower's log does not contain [`Append::previous`].
+    /// The follower's log does not contain [`AppendRequest::previous`].
     Conflict,
     HigherVote(Vote),
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct AskForVote {
+pub struct RequestVoteRequest {
     pub vote: Vote,
     pub last_log: Option<LogId>,
     /// Set when the previous leader transferred leadership to this candidate, so voters need not wait for its lease to
@@ -86,7 +88,8 @@ pub struct AskForVote {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Voted {
+#[serde(rename = "Voted")]
+pub struct RequestVoteResponse {
     /// The voter's current vote.
     pub vote: Vote,
     pub is_granted: bool,
@@ -95,115 +98,118 @@ pub struct Voted {
 
 /// Request to transfer leadership to `to`.
 #[derive(Serialize, Deserialize)]
-pub struct Transfer {
+#[serde(rename = "Transfer")]
+pub struct TransferRequest {
     pub from: Vote,
     pub to: MemberId,
     pub last_log: Option<LogId>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum NotTransferred {
+#[serde(rename = "NotTransferred")]
+pub enum TransferError {
     VoteChanged { expected: Vote, actual: Vote },
     LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Chunk {
+#[serde(rename = "Chunk")]
+pub struct SnapshotChunk {
     pub vote: Vote,
     pub meta: SnapshotMeta,
     pub offset: u64,
     pub total: u64,
-    pub bytes: Opaque,
+    pub bytes: OpaqueBytes,
 }
 
-impl<R: AsyncRuntime> From<AppendEntriesRequest<Types<R>>> for Append {
-    fn from(request: AppendEntriesRequest<Types<R>>) -> Append {
+impl<R: AsyncRuntime> From<AppendEntriesRequest<TypeConfig<R>>> for AppendRequest {
+    fn from(request: AppendEntriesRequest<TypeConfig<R>>) -> AppendRequest {
         let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed } = request;
-        Append { vote, previous, entries, committed }
+        AppendRequest { vote, previous, entries, committed }
     }
 }
 
-impl<R: AsyncRuntime> From<Append> for AppendEntriesRequest<Types<R>> {
-    fn from(Append { vote, previous, entries, committed }: Append) -> Self {
+impl<R: AsyncRuntime> From<AppendRequest> for AppendEntriesRequest<TypeConfig<R>> {
+    fn from(AppendRequest { vote, previous, entries, committed }: AppendRequest) -> Self {
         AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed }
     }
 }
 
-impl<R: AsyncRuntime> From<AppendEntriesResponse<Types<R>>> for Appended {
-    fn from(response: AppendEntriesResponse<Types<R>>) -> Appended {
+impl<R: AsyncRuntime> From<AppendEntriesResponse<TypeConfig<R>>> for AppendResponse {
+    fn from(response: AppendEntriesResponse<TypeConfig<R>>) -> AppendResponse {
         match response {
-            AppendEntriesResponse::Success => Appended::All,
-            AppendEntriesResponse::PartialSuccess(upto) => Appended::UpTo(upto),
-            AppendEntriesResponse::Conflict => Appended::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote),
+            AppendEntriesResponse::Success => AppendResponse::All,
+            AppendEntriesResponse::PartialSuccess(up_to) => AppendResponse::UpTo(up_to),
+            AppendEntriesResponse::Conflict => AppendResponse::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(vote),
         }
     }
 }
 
-impl<R: AsyncRuntime> From<Appended> for AppendEntriesResponse<Types<R>> {
-    fn from(appended: Appended) -> Self {
-        match appended {
-            Appended::All => AppendEntriesResponse::Success,
-            Appended::UpTo(upto) => AppendEntriesResponse::PartialSuccess(upto),
-            Appended::Conflict => AppendEntriesResponse::Conflict,
-            Appended::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote),
+impl<R: AsyncRuntime> From<AppendResponse> for AppendEntriesResponse<TypeConfig<R>> {
+    fn from(response: AppendResponse) -> Self {
+        match response {
+            AppendResponse::All => AppendEntriesResponse::Success,
+            AppendResponse::UpTo(up_to) => AppendEntriesResponse::PartialSuccess(up_to),
+            AppendResponse::Conflict => AppendEntriesResponse::Conflict,
+            AppendResponse::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote),
         }
     }
 }
 
-impl<R: AsyncRuntime> From<VoteRequest<Types<R>>> for AskForVote {
-    fn from(VoteRequest { vote, last_log_id, leadership_transfer }: VoteRequest<Types<R>>) -> AskForVote {
-        AskForVote { vote, last_log: last_log_id, is_transfer: leadership_transfer }
+impl<R: AsyncRuntime> From<VoteRequest<TypeConfig<R>>> for RequestVoteRequest {
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer }: VoteRequest<TypeConfig<R>>) -> RequestVoteRequest {
+        RequestVoteRequest { vote, last_log: last_log_id, is_transfer: leadership_transfer }
     }
 }
 
-impl<R: AsyncRuntime> From<AskForVote> for VoteRequest<Types<R>> {
-    fn from(AskForVote { vote, last_log, is_transfer }: AskForVote) -> Self {
+impl<R: AsyncRuntime> From<RequestVoteRequest> for VoteRequest<TypeConfig<R>> {
+    fn from(RequestVoteRequest { vote, last_log, is_transfer }: RequestVoteRequest) -> Self {
         VoteRequest { vote, last_log_id: last_log, leadership_transfer: is_transfer }
     }
 }
 
-impl<R: AsyncRuntime> From<VoteResponse<Types<R>>> for Voted {
-    fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<Types<R>>) -> Voted {
-        Voted { vote, is_granted: vote_granted, last_log: last_log_id }
+impl<R: AsyncRuntime> From<VoteResponse<TypeConfig<R>>> for RequestVoteResponse {
+    fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig<R>>) -> RequestVoteResponse {
+        RequestVoteResponse { vote, is_granted: vote_granted, last_log: last_log_id }
     }
 }
 
-impl<R: AsyncRuntime> From<Voted> for VoteResponse<Types<R>> {
-    fn from(Voted { vote, is_granted, last_log }: Voted) -> Self {
+impl<R: AsyncRuntime> From<RequestVoteResponse> for VoteResponse<TypeConfig<R>> {
+    fn from(RequestVoteResponse { vote, is_granted, last_log }: RequestVoteResponse) -> Self {
         VoteResponse { vote, vote_granted: is_granted, last_log_id: last_log }
     }
 }
 
-impl<R: AsyncRuntime> From<TransferLeaderRequest<Types<R>>> for Transfer {
-    fn from(request: TransferLeaderRequest<Types<R>>) -> Transfer {
+impl<R: AsyncRuntime> From<TransferLeaderRequest<TypeConfig<R>>> for TransferRequest {
+    fn from(request: TransferLeaderRequest<TypeConfig<R>>) -> TransferRequest {
         let last_log = request.last_log_id().copied();
-        Transfer { from: *request.from_leader(), to: *request.to_node_id(), last_log }
+        TransferRequest { from: *request.from_leader(), to: *request.to_node_id(), last_log }
     }
 }
 
-impl<R: AsyncRuntime> From<Transfer> for TransferLeaderRequest<Types<R>> {
-    fn from(Transfer { from, to, last_log }: Transfer) -> Self {
+impl<R: AsyncRuntime> From<TransferRequest> for TransferLeaderRequest<TypeConfig<R>> {
+    fn from(TransferRequest { from, to, last_log }: TransferRequest) -> Self {
         TransferLeaderRequest::new(from, to, last_log)
     }
 }
 
-impl<R: AsyncRuntime> From<TransferLeaderError<Types<R>>> for NotTransferred {
-    fn from(error: TransferLeaderError<Types<R>>) -> NotTransferred {
+impl<R: AsyncRuntime> From<TransferLeaderError<TypeConfig<R>>> for TransferError {
+    fn from(error: TransferLeaderError<TypeConfig<R>>) -> TransferError {
         match error {
-            TransferLeaderError::VoteChanged { expected, actual } => NotTransferred::VoteChanged { expected, actual },
+            TransferLeaderError::VoteChanged { expected, actual } => TransferError::VoteChanged { expected, actual },
             TransferLeaderError::LogNotFlushed { expected, actual } => {
-                NotTransferred::LogNotFlushed { expected, actual }
+                TransferError::LogNotFlushed { expected, actual }
             }
         }
     }
 }
 
-impl<R: AsyncRuntime> From<NotTransferred> for TransferLeaderError<Types<R>> {
-    fn from(error: NotTransferred) -> Self {
+impl<R: AsyncRuntime> From<TransferError> for TransferLeaderError<TypeConfig<R>> {
+    fn from(error: TransferError) -> Self {
         match error {
-            NotTransferred::VoteChanged { expected, actual } => TransferLeaderError::VoteChanged { expected, actual },
-            NotTransferred::LogNotFlushed { expected, actual } => {
+            TransferError::VoteChanged { expected, actual } => TransferLeaderError::VoteChanged { expected, actual },
+            TransferError::LogNotFlushed { expected, actual } => {
                 TransferLeaderError::LogNotFlushed { expected, actual }
             }
         }

@@ -94,43 +94,43 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use self::change_feed::Forgotten;
-use self::disk_space::DiskRoom;
-pub use self::disk_space::reserved;
-pub use self::error::{CampaignError, HandOverError, HashError, ProposeError, RaftError};
-pub use self::forward_response::Written;
+pub use self::change_feed::RevisionCompacted;
+use self::disk_space::DiskSpace;
+pub use self::disk_space::reserved_bytes;
+pub use self::error::{CampaignError, HashError, LeadershipTransferError, ProposeError, RaftError};
+pub use self::forward_response::AppliedWrite;
 pub use self::members::MembershipError;
 pub use self::network::{RaftTransport, TransportError};
 pub use self::replica::Replica;
-pub use self::types::{Command, Outcome};
+pub use self::types::{Command, CommandOutcome};
 
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{ClusterId, LogPosition, MemberId, Term};
-use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::{Cause, ElectionResult};
-use image_cloud_base::protocol::ledger::{Answer, Change, Request, Write};
-use image_cloud_base::protocol::log_tail::LogEnd;
-use image_cloud_base::protocol::status::{Leadership, WrongClock};
-use image_cloud_base::protocol::user::Date;
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
+use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerRequest, WriteCommand};
+use image_cloud_base::protocol::log_tail::LogTail;
+use image_cloud_base::protocol::status::{ClockSkew, Leadership};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::election::RaftView;
 use image_cloud_core::ledger::Ledger;
 use image_cloud_core::membership::Membership;
-use image_cloud_core::membership::connection_policy::Confirmed;
+use image_cloud_core::membership::connection_policy::AckedPositions;
 
 use self::cluster_clock::ClusterClock;
-use self::group::Group;
-use self::log_store::{LogDisk, LogStore, SEGMENT_BYTES};
-use self::proposals::Proposals;
-use self::snapshot::FileSnapshots;
-use self::stall_timer::WaitClock;
-use self::state_machine::Machine;
-use self::types::{Tokio, position};
+use self::group::RaftGroup;
+use self::log_store::{LogStore, SEGMENT_BYTES, WeakLogStore};
+use self::proposals::ProposalQueue;
+use self::snapshot::FileSnapshotStore;
+use self::stall_timer::StallTimer;
+use self::state_machine::StateMachine;
+use self::types::{Tokio, log_position};
 
 /// Raft configuration for one node.
 #[derive(Clone, Debug)]
-pub struct RaftSettings {
+pub struct RaftConfig {
     /// This node's ID and incarnation.
     pub member: MemberId,
     /// Directory for the log and the snapshot, created if missing and protected by the data directory lock. The sibling
@@ -141,7 +141,7 @@ pub struct RaftSettings {
     pub heartbeat: Duration,
     /// Minimum time for a native Raft election to elect a leader (default: 1.6 s).
     pub election_min: Duration,
-    /// Maximum time for a native Raft election to elect a leader (default: 2.4 s). The [lease](RaftSettings::lease) is
+    /// Maximum time for a native Raft election to elect a leader (default: 2.4 s). The [lease](RaftConfig::lease) is
     /// half of this.
     pub election_max: Duration,
     /// Whether Raft's own election timer is enabled from startup, as the `raft` strategy requires.
@@ -172,10 +172,10 @@ pub struct RaftSettings {
     pub waiting_writes: usize,
 }
 
-impl RaftSettings {
+impl RaftConfig {
     /// Creates a configuration with default values.
     pub fn new(member: MemberId, directory: impl Into<PathBuf>) -> Self {
-        RaftSettings {
+        RaftConfig {
             member,
             directory: directory.into(),
             heartbeat: Duration::from_millis(400),
@@ -203,28 +203,28 @@ impl RaftSettings {
 
 /// The result of a committed and applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedCommand {
     /// The command's position in the log.
     pub position: LogPosition,
-    pub outcome: Outcome,
+    pub outcome: CommandOutcome,
 }
 
 /// The local Raft node, with its log and snapshot on disk. Runs on the tokio runtime that called
 /// [`open`](RaftNode::open). Clones share the same node.
 #[derive(Clone)]
 pub struct RaftNode {
-    group: Group<Tokio>,
-    log: Arc<LogDisk>,
-    proposals: Proposals,
+    group: RaftGroup<Tokio>,
+    log: Arc<WeakLogStore>,
+    proposals: ProposalQueue,
     cluster_clock: ClusterClock,
     views: watch::Receiver<RaftView>,
     memberships: watch::Receiver<Membership>,
     fault: watch::Receiver<Option<RaftError>>,
-    syncs: Arc<WaitClock>,
-    ledger_bytes: u64,
-    room: Arc<DiskRoom>,
+    sync_timer: Arc<StallTimer>,
+    max_ledger_bytes: u64,
+    disk_space: Arc<DiskSpace>,
     /// Held while the state is being hashed.
-    hashing: Arc<Mutex<()>>,
+    hash_lock: Arc<Mutex<()>>,
     /// Number of requests forwarded to a leader.
     forwarded_calls: Arc<AtomicU64>,
 }
@@ -235,31 +235,32 @@ impl RaftNode {
     /// # Errors
     /// Returns [`RaftError::Directory`] or [`RaftError::Corrupt`] if storage cannot be opened, and
     /// [`RaftError::Settings`] or [`RaftError::Stopped`] if Raft cannot start.
-    pub async fn open(settings: RaftSettings, transport: Arc<dyn RaftTransport>) -> Result<RaftNode, RaftError> {
-        let (log_store, machine) = open_stores(settings.member, &settings.directory, settings.segment_bytes)?;
-        let (syncs, disk, log) = (log_store.syncs(), log_store.disk(), Arc::new(log_store.disk()));
-        let group = Group::start(&settings, SnapshotPolicy::Never, transport, log_store, machine).await?;
+    pub async fn open(config: RaftConfig, transport: Arc<dyn RaftTransport>) -> Result<RaftNode, RaftError> {
+        let (log_store, machine) = open_stores(config.member, &config.directory, config.segment_bytes)?;
+        let (sync_timer, compaction_log, log) =
+            (log_store.sync_timer(), log_store.downgrade(), Arc::new(log_store.downgrade()));
+        let group = RaftGroup::start(&config, SnapshotPolicy::Never, transport, log_store, machine).await?;
 
         // Once this call returns, openraft has published the state it loaded from disk. An empty view would be mistaken
         // for a first start.
-        let answer = group.raft().with_raft_state(|_| ()).await;
-        answer.map_err(|fatal| group.stopped(&fatal))?;
+        let result = group.raft().with_raft_state(|_| ()).await;
+        result.map_err(|fatal| group.to_raft_error(&fatal))?;
         let (view_sender, views) = watch::channel(group.view());
         let (membership_sender, memberships) = watch::channel(group.membership());
         let (fault_sender, fault) = watch::channel(None);
         tokio::spawn(watch_metrics(group.clone(), view_sender, membership_sender, fault_sender));
-        tokio::spawn(finish_changes(group.clone(), memberships.clone()));
-        tokio::spawn(compaction::compact(
+        tokio::spawn(finish_stalled_membership_changes(group.clone(), memberships.clone()));
+        tokio::spawn(compaction::run_compaction(
             group.clone(),
-            disk,
-            compaction::Limits::from(&settings),
-            settings.keep_bytes,
+            compaction_log,
+            compaction::CompactionLimits::from(&config),
+            config.keep_bytes,
         ));
-        let cluster_clock = ClusterClock::new(settings.member, memberships.clone());
-        let room = Arc::new(DiskRoom::new(settings.directory.clone()));
-        let (waiting, answers_bytes) = (settings.waiting_writes, settings.answers_bytes);
-        let proposals = Proposals::start(group.clone(), cluster_clock.clone(), waiting, answers_bytes);
-        let (ledger_bytes, hashing, forwarded_calls) = (settings.ledger_bytes, Arc::default(), Arc::default());
+        let cluster_clock = ClusterClock::new(config.member, memberships.clone());
+        let disk_space = Arc::new(DiskSpace::new(config.directory.clone()));
+        let (max_pending_writes, max_dedup_bytes) = (config.waiting_writes, config.answers_bytes);
+        let proposals = ProposalQueue::start(group.clone(), cluster_clock.clone(), max_pending_writes, max_dedup_bytes);
+        let (max_ledger_bytes, hash_lock, forwarded_calls) = (config.ledger_bytes, Arc::default(), Arc::default());
         Ok(RaftNode {
             group,
             log,
@@ -268,10 +269,10 @@ impl RaftNode {
             views,
             memberships,
             fault,
-            syncs,
-            ledger_bytes,
-            room,
-            hashing,
+            sync_timer,
+            max_ledger_bytes,
+            disk_space,
+            hash_lock,
             forwarded_calls,
         })
     }
@@ -282,7 +283,7 @@ impl RaftNode {
     }
 
     /// Returns the group handle, used for campaigns, leadership transfers, membership changes and reads.
-    pub fn group(&self) -> &Group<Tokio> {
+    pub fn group(&self) -> &RaftGroup<Tokio> {
         &self.group
     }
 
@@ -299,19 +300,19 @@ impl RaftNode {
 
     /// Returns the current term and last log position, or `None` if Raft has stopped. Queries Raft directly because
     /// views can be stale.
-    pub async fn log_end(&self) -> Option<(Term, LogPosition)> {
+    pub async fn last_log_position(&self) -> Option<(Term, LogPosition)> {
         self.group.log_end().await.ok()
     }
 
     /// Returns the log position that each member has acknowledged. Empty if this node is not the leader.
-    pub fn confirmed(&self) -> Confirmed {
+    pub fn replication_progress(&self) -> AckedPositions {
         let metrics = self.group.raft().metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
-            return Confirmed::default();
+            return AckedPositions::default();
         }
-        let logs = metrics.replication.iter().flatten().map(|(member, matched)| (*member, position(*matched)));
-        Confirmed { term: Term(metrics.current_term), logs: logs.collect() }
+        let logs = metrics.replication.iter().flatten().map(|(member, matched)| (*member, log_position(*matched)));
+        AckedPositions { term: Term(metrics.current_term), logs: logs.collect() }
     }
 
     /// Returns the number of requests forwarded to a leader since startup.
@@ -320,25 +321,25 @@ impl RaftNode {
     }
 
     /// Returns whether this node is the leader, according to the latest Raft metrics.
-    pub fn leads(&self) -> bool {
-        self.group.must_lead().is_ok()
+    pub fn is_leader(&self) -> bool {
+        self.group.ensure_leader().is_ok()
     }
 
     /// Returns whether the write queue is full, in which case the next write is rejected.
-    pub fn is_full_of_writes(&self) -> bool {
+    pub fn is_write_queue_full(&self) -> bool {
         self.proposals.is_full()
     }
 
     /// Waits until every accepted write has completed. This also works after a leadership transfer, because the new
     /// leader commits the in-flight entries and replicates the commit to this node.
-    pub async fn writes_answered(&self) {
-        self.proposals.all_answered().await;
+    pub async fn wait_for_pending_writes(&self) {
+        self.proposals.wait_until_drained().await;
     }
 
     /// Commits and applies a ledger write, batched with other pending writes. Leader only.
-    pub async fn write(&self, write: Write) -> Result<Answer, ProposeError> {
-        let mut answers = self.write_bulk(vec![write]).await?;
-        answers.pop().ok_or_else(|| ProposeError::Unknown("the entry has no answer".to_owned()))
+    pub async fn write(&self, write: WriteCommand) -> Result<CommandResult, ProposeError> {
+        let mut results = self.write_bulk(vec![write]).await?;
+        results.pop().ok_or_else(|| ProposeError::Unknown("the entry has no answer".to_owned()))
     }
 
     /// Commits and applies the writes of a bulk request. Each is applied independently, and the results are returned
@@ -346,18 +347,18 @@ impl RaftNode {
     ///
     /// # Errors
     /// A [`ProposeError`] applies to all of the writes.
-    pub async fn write_bulk(&self, writes: Vec<Write>) -> Result<Vec<Answer>, ProposeError> {
+    pub async fn write_bulk(&self, writes: Vec<WriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
         writes.iter().try_for_each(|write| self.admit(write))?;
         self.proposals.write(writes).await
     }
 
     /// Runs the admission checks that can reject a write before it is queued.
-    fn admit(&self, write: &Write) -> Result<(), ProposeError> {
-        self.group.must_lead()?;
-        self.has_room(write)?;
+    fn admit(&self, write: &WriteCommand) -> Result<(), ProposeError> {
+        self.group.ensure_leader()?;
+        self.check_capacity(write)?;
         // Signatures are verified against the cluster time, which a new leader knows only after receiving clock samples
         // from a quorum.
-        if !matches!(write.request, Request::Kv(_)) && self.known_date().is_none() {
+        if !matches!(write.request, LedgerRequest::Kv(_)) && self.quorum_time().is_none() {
             return Err(ProposeError::NotLeader { leader: None });
         }
         Ok(())
@@ -368,69 +369,73 @@ impl RaftNode {
     ///
     /// # Errors
     /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
-    pub async fn write_anywhere(&self, write: Write) -> Result<Written, ProposeError> {
+    pub async fn write_or_forward(&self, write: WriteCommand) -> Result<AppliedWrite, ProposeError> {
         forward::write(self, write).await
     }
 
     /// Returns the wall-clock time according to a quorum of voters. Falls back to the local clock if no quorum has been
     /// reached since startup.
-    pub fn date(&self) -> Date {
-        self.known_date().unwrap_or_else(|| Date(time::unix_millis()))
+    pub fn cluster_time(&self) -> UnixMillis {
+        self.quorum_time().unwrap_or_else(|| UnixMillis(time::unix_millis()))
     }
 
-    fn known_date(&self) -> Option<Date> {
-        self.cluster_clock.date(self.last_date())
+    fn quorum_time(&self) -> Option<UnixMillis> {
+        self.cluster_clock.now(self.last_applied_time())
     }
 
     /// Returns the timestamp of the last locally applied entry.
-    fn last_date(&self) -> Date {
+    fn last_applied_time(&self) -> UnixMillis {
         self.read(Ledger::date).1
     }
 
     /// Records the clock reading from another member's heartbeat.
-    pub fn hear_clock(&self, member: MemberId, shown: Date, at: Moment) {
-        self.cluster_clock.hear(member, shown, at);
+    pub fn record_clock_sample(&self, member: MemberId, peer_time: UnixMillis, received_at: MonotonicTime) {
+        self.cluster_clock.record_reading(member, peer_time, received_at);
     }
 
     /// Returns the members whose clocks deviate significantly from the cluster time.
-    pub fn wrong_clocks(&self) -> Vec<WrongClock> {
-        self.cluster_clock.wrong(self.last_date())
+    pub fn skewed_clocks(&self) -> Vec<ClockSkew> {
+        self.cluster_clock.skewed_clocks(self.last_applied_time())
     }
 
     /// Rejects a write that would exceed the ledger's size limit or fill the disk. Delete-only and duplicate writes are
     /// always admitted. Image views get extra headroom, so that a full store does not prevent users from viewing their
     /// images.
-    fn has_room(&self, write: &Write) -> Result<(), ProposeError> {
+    fn check_capacity(&self, write: &WriteCommand) -> Result<(), ProposeError> {
         let (applied, is_view) = (self.group.machine().applied(), write.is_view());
         let ledger = applied.state.ledger();
-        if !is_view && self.room.is_short(write.size_bytes() as u64) && !ledger.has_room(write, 0) {
+        if !is_view && self.disk_space.is_low(write.size_bytes() as u64) && !ledger.has_capacity_for(write, 0) {
             return Err(ProposeError::Full { limit: 0 });
         }
-        let limit = if is_view { self.ledger_bytes + self.ledger_bytes / 16 } else { self.ledger_bytes };
-        if ledger.has_room(write, limit) { Ok(()) } else { Err(ProposeError::Full { limit: self.ledger_bytes }) }
+        let limit = if is_view { self.max_ledger_bytes + self.max_ledger_bytes / 16 } else { self.max_ledger_bytes };
+        if ledger.has_capacity_for(write, limit) {
+            Ok(())
+        } else {
+            Err(ProposeError::Full { limit: self.max_ledger_bytes })
+        }
     }
 
     /// Returns the number of log fsyncs and their total duration.
-    pub fn syncs(&self) -> (u64, Duration) {
-        self.syncs.counted()
+    pub fn sync_stats(&self) -> (u64, Duration) {
+        self.sync_timer.totals()
     }
 
     /// Waits until this node has applied every entry committed before the call. Works on both leaders and followers.
-    pub async fn read_barrier_anywhere(&self) -> Result<(), ProposeError> {
+    pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         forward::read_barrier(self).await
     }
 
     /// Describes up to `limit` of the most recent log entries. Entries that only advance the ledger time are omitted
     /// unless `include_all` is set.
-    pub async fn last_entries(&self, last: usize, all: bool) -> io::Result<LogEnd> {
-        log_tail::of_running(&self.log, self.group.me().node, &self.group.view(), last, all).await
+    pub async fn last_entries(&self, limit: usize, include_all: bool) -> io::Result<LogTail> {
+        log_tail::tail_from_running_node(&self.log, self.group.me().node, &self.group.view(), limit, include_all).await
     }
 
     /// Runs `read` on the local ledger and returns the number of applied entries with its result. `read` must be fast,
     /// because it blocks applying entries.
     pub fn read<T>(&self, read: impl FnOnce(&Ledger) -> T) -> (u64, T) {
         let applied = self.group.machine().applied();
-        (position(applied.last).length, read(applied.state.ledger()))
+        (log_position(applied.last).length, read(applied.state.ledger()))
     }
 
     /// Returns the number of applied entries and a clone of the local ledger, for long reads. The clone copies only a
@@ -443,9 +448,14 @@ impl RaftNode {
     /// the list is complete.
     ///
     /// # Errors
-    /// Returns [`Forgotten`] if the required changes have been compacted.
-    pub fn changes_after(&self, revision: u64, prefix: &[u8], limit: usize) -> Result<(Vec<Change>, u64), Forgotten> {
-        self.group.machine().feed().after(revision, prefix, limit)
+    /// Returns [`RevisionCompacted`] if the required changes have been compacted.
+    pub fn changes_after(
+        &self,
+        revision: u64,
+        prefix: &[u8],
+        limit: usize,
+    ) -> Result<(Vec<KvChange>, u64), RevisionCompacted> {
+        self.group.machine().feed().changes_after(revision, prefix, limit)
     }
 
     /// Subscribes to the latest ledger revision.
@@ -460,22 +470,22 @@ impl RaftNode {
     /// Returns [`HashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of the
     /// state.
     pub fn state_hash(&self) -> Result<(u64, [u8; 32]), HashError> {
-        let _one_at_a_time = self.hashing.try_lock().ok_or(HashError::Busy)?;
+        let _guard = self.hash_lock.try_lock().ok_or(HashError::Busy)?;
         let (length, state) = {
             let applied = self.group.machine().applied();
-            (position(applied.last).length, applied.state.clone())
+            (log_position(applied.last).length, applied.state.clone())
         };
         Ok((length, codec::hash(&state)?))
     }
 
     /// Handles a request that `caller` sent through its [`RaftTransport`].
     pub async fn receive(&self, caller: MemberId, request: Vec<u8>) -> Vec<u8> {
-        self.group.receive(caller, request, |write| forward::take(self, write)).await
+        self.group.receive(caller, request, |write| forward::handle_forwarded_write(self, write)).await
     }
 
     /// Returns the cluster version as applied on this node.
-    pub fn level(&self) -> Level {
-        self.group.machine().applied().state.level()
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.group.machine().applied().state.cluster_version()
     }
 
     /// Returns the cluster ID, which is known once the first membership has been applied.
@@ -489,20 +499,20 @@ impl RaftNode {
     }
 
     /// Returns the cause of `coordinator`'s election, if its record has been applied on this node.
-    pub fn cause_of(&self, coordinator: Leadership) -> Option<Cause> {
-        let machine = self.group.machine().applied();
-        machine.state.elections().find(|result| result.coordinator == coordinator).map(|result| result.cause)
+    pub fn election_cause(&self, coordinator: Leadership) -> Option<ElectionCause> {
+        let applied = self.group.machine().applied();
+        applied.state.elections().find(|result| result.coordinator == coordinator).map(|result| result.cause)
     }
 
     /// Returns how long the leader has waited for a quorum to acknowledge an entry, excluding the expected transfer
     /// time. Zero if no entry is in flight.
-    pub fn unconfirmed(&self) -> Duration {
-        self.proposals.unconfirmed()
+    pub fn quorum_wait_time(&self) -> Duration {
+        self.proposals.quorum_wait_time()
     }
 
     /// Returns how long the log has waited for an fsync to complete. Zero if none is pending.
-    pub fn disk_waits(&self) -> Duration {
-        self.syncs.waits(time::now())
+    pub fn disk_wait_time(&self) -> Duration {
+        self.sync_timer.elapsed(time::now())
     }
 
     /// Stops Raft on this node.
@@ -512,48 +522,48 @@ impl RaftNode {
 }
 
 /// Opens or creates a node's log and snapshot stores.
-fn open_stores(node: MemberId, directory: &Path, segment_bytes: usize) -> Result<(LogStore, Machine), RaftError> {
+fn open_stores(node: MemberId, directory: &Path, segment_bytes: usize) -> Result<(LogStore, StateMachine), RaftError> {
     let (log_directory, snapshot_directory) = (directory.join("log"), directory.join("snapshot"));
     for directory in [&log_directory, &snapshot_directory] {
         create_private_directory(directory).map_err(|error| storage_error(node, "create", directory, &error))?;
     }
-    let machine = FileSnapshots::open(&snapshot_directory)
-        .and_then(|snapshots| Machine::load(Arc::new(snapshots)))
+    let machine = FileSnapshotStore::open(&snapshot_directory)
+        .and_then(|snapshots| StateMachine::load(Arc::new(snapshots)))
         .map_err(|error| storage_error(node, "read", &snapshot_directory, &error))?;
     let log_store = LogStore::open(&log_directory, &directory.with_extension("begun"), segment_bytes)
         .map_err(|error| storage_error(node, "open", &log_directory, &error))?;
     Ok((log_store, machine))
 }
 
-fn storage_error(node: MemberId, what: &'static str, path: &Path, error: &io::Error) -> RaftError {
-    let (path, text) = (path.to_owned(), error.to_string());
+fn storage_error(node: MemberId, operation: &'static str, path: &Path, error: &io::Error) -> RaftError {
+    let (path, message) = (path.to_owned(), error.to_string());
     match error.kind() {
-        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RaftError::Corrupt { node, path, error: text },
-        _ => RaftError::Directory { node, what, path, error: text },
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RaftError::Corrupt { node, path, error: message },
+        _ => RaftError::Directory { node, what: operation, path, error: message },
     }
 }
 
 /// Maximum delay before log progress appears in a view. Progress changes several times per write, and every new view
 /// wakes a thread.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(10);
+const PROGRESS_THROTTLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Publishes view and membership changes until Raft stops. Log progress is throttled to once per [`PROGRESS_PAUSE`].
+/// Publishes view and membership changes until Raft stops. Log progress is throttled to once per [`PROGRESS_THROTTLE_INTERVAL`].
 async fn watch_metrics(
-    group: Group<Tokio>,
+    group: RaftGroup<Tokio>,
     views: watch::Sender<RaftView>,
     memberships: watch::Sender<Membership>,
     fault: watch::Sender<Option<RaftError>>,
 ) {
     let mut metrics = group.raft().metrics();
-    let mut server = group.raft().server_metrics();
-    let mut last_known = None;
+    let mut server_metrics = group.raft().server_metrics();
+    let mut last_positions = None;
     loop {
-        let running = metrics.borrow_watched().running_state.clone();
+        let running_state = metrics.borrow_watched().running_state.clone();
         // Publish the membership before the view, so that a new voter is reachable by the time it appears. Rebuild it
         // only if it may have changed.
-        let known = group.known_memberships();
-        if last_known != Some(known) {
-            last_known = Some(known);
+        let positions = group.membership_positions();
+        if last_positions != Some(positions) {
+            last_positions = Some(positions);
             let membership = group.membership();
             memberships.send_if_modified(|old| {
                 let changed = *old != membership;
@@ -567,27 +577,27 @@ async fn watch_metrics(
             *old = view;
             changed
         });
-        if let Err(fatal) = running {
+        if let Err(fatal) = running_state {
             if !matches!(fatal, openraft::errors::Fatal::Stopped) {
-                log::error!("{}", group.stopped(&fatal));
-                fault.send_replace(Some(group.stopped(&fatal)));
+                log::error!("{}", group.to_raft_error(&fatal));
+                fault.send_replace(Some(group.to_raft_error(&fatal)));
             }
             return;
         }
         let progress = async {
-            tokio::time::sleep(PROGRESS_PAUSE).await;
+            tokio::time::sleep(PROGRESS_THROTTLE_INTERVAL).await;
             metrics.changed().await.is_ok()
         };
         // Vote, leader and membership changes bypass the throttle.
         let is_alive = tokio::select! {
-            changed = server.changed() => changed.is_ok(),
+            changed = server_metrics.changed() => changed.is_ok(),
             is_alive = progress => is_alive,
         };
         // If Raft stopped, its final metrics hold the cause and the next iteration reports it. After a panic, they
         // still show it as running.
         if !is_alive && metrics.borrow_watched().running_state.is_ok() {
-            log::error!("{}", group.stopped(&openraft::errors::Fatal::Panicked));
-            fault.send_replace(Some(group.stopped(&openraft::errors::Fatal::Panicked)));
+            log::error!("{}", group.to_raft_error(&openraft::errors::Fatal::Panicked));
+            fault.send_replace(Some(group.to_raft_error(&openraft::errors::Fatal::Panicked)));
             return;
         }
     }
@@ -595,16 +605,16 @@ async fn watch_metrics(
 
 /// Time after which a joint configuration is considered abandoned by the leader that started it. The current leader
 /// then completes the change.
-const UNFINISHED: Duration = Duration::from_secs(1);
+const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Completes membership changes that a previous leader left unfinished. Runs until Raft stops.
-async fn finish_changes(group: Group<Tokio>, mut memberships: watch::Receiver<Membership>) {
+async fn finish_stalled_membership_changes(group: RaftGroup<Tokio>, mut memberships: watch::Receiver<Membership>) {
     while memberships.wait_for(Membership::is_changing).await.is_ok() {
-        let begun = group.membership();
-        tokio::time::sleep(UNFINISHED).await;
+        let initial = group.membership();
+        tokio::time::sleep(JOINT_CONFIG_TIMEOUT).await;
         let membership = group.membership();
         if membership.is_changing()
-            && membership == begun
+            && membership == initial
             && let Err(error) = group.finish_change(&membership).await
         {
             // Every node tries, but only the leader can succeed.

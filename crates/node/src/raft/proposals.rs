@@ -17,13 +17,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::id::Term;
-use image_cloud_base::protocol::frame::time_on_the_way;
-use image_cloud_base::protocol::kv::OPERATIONS_LIMIT;
-use image_cloud_base::protocol::ledger::{Answer, Request, Stamp, Write};
-use image_cloud_base::protocol::user::{Date, NAME_LIMIT};
+use image_cloud_base::protocol::frame::max_transfer_time;
+use image_cloud_base::protocol::kv::MAX_OPERATIONS;
+use image_cloud_base::protocol::ledger::{CommandResult, LedgerRequest, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
 use image_cloud_core::group_commit::GroupCommit;
-use image_cloud_core::ledger::{IDLE_MS, LeaderClock, Ledger};
+use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, LeaderClock, Ledger};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant, ServerState};
@@ -31,79 +31,84 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::raft::cluster_clock::ClusterClock;
 use crate::raft::error::ProposeError;
-use crate::raft::group::Group;
-use crate::raft::stall_timer::WaitClock;
-use crate::raft::types::{Command, Outcome, Types};
+use crate::raft::group::RaftGroup;
+use crate::raft::stall_timer::StallTimer;
+use crate::raft::types::{Command, CommandOutcome, TypeConfig};
 
 /// Maximum total size of queued and in-flight writes. A single proposal may exceed it.
-const WAITING_BYTES_LIMIT: u64 = 64 << 20;
+const MAX_IN_FLIGHT_BYTES: u64 = 64 << 20;
 
 /// Maximum number of writes per entry. Large enough for any single request.
-const ENTRY_WRITES: usize = 512;
-const _: () = assert!(OPERATIONS_LIMIT <= ENTRY_WRITES);
+const MAX_WRITES_PER_ENTRY: usize = 512;
+const _: () = assert!(MAX_OPERATIONS <= MAX_WRITES_PER_ENTRY);
 
 /// Maximum size of the writes in one entry, which must fit in a node protocol frame. A larger write gets its own entry.
-const ENTRY_BYTES: u64 = 512 << 10;
+const MAX_ENTRY_BYTES: u64 = 512 << 10;
 
 /// Maximum size of the cached results of no-op image commands: about 400,000 results in four minutes. Above this, new
 /// image commands are rejected.
-const WITHOUT_TRACE_LIMIT_BYTES: u64 = 64 << 20;
+const MAX_NOOP_DEDUP_BYTES: u64 = 64 << 20;
 
 /// If an entry takes longer than this to commit, the writes queued after it are rejected with "no quorum". They were
 /// never proposed.
-const STALLED_AFTER: Duration = Duration::from_secs(1);
+const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which an idle leader checks for expired keys. Under load, regular entries trigger expiry.
-const EXPIRY_CHECK: Duration = Duration::from_millis(100);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval at which a stopping node checks for pending writes.
-const ANSWERED_CHECK: Duration = Duration::from_millis(1);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The queue of writes waiting for a log entry. Clones share the same queue.
 #[derive(Clone)]
-pub(crate) struct Proposals {
-    queue: mpsc::Sender<Queued>,
-    confirmations: Arc<WaitClock>,
+pub(crate) struct ProposalQueue {
+    queue: mpsc::Sender<QueuedProposal>,
+    quorum_timer: Arc<StallTimer>,
     slots: Arc<Semaphore>,
-    bytes: Arc<AtomicU64>,
+    in_flight_bytes: Arc<AtomicU64>,
 }
 
 /// A proposal and its queue slot. The slot is released when the proposal is dequeued, so the queue refills during the
 /// commit and the log never idles under overload.
-type Queued = (Waiting, OwnedSemaphorePermit);
+type QueuedProposal = (Proposal, OwnedSemaphorePermit);
 
 /// The writes of one request, which go into the same entry and get one response.
-struct Waiting {
-    writes: Vec<Write>,
-    size: CountedBytes,
-    answer: oneshot::Sender<Result<Vec<Answer>, ProposeError>>,
+struct Proposal {
+    writes: Vec<WriteCommand>,
+    reservation: ByteReservation,
+    reply_tx: oneshot::Sender<Result<Vec<CommandResult>, ProposeError>>,
 }
 
 /// A proposal's share of the in-flight byte count, released on drop.
-struct CountedBytes {
+struct ByteReservation {
     bytes: u64,
-    all: Arc<AtomicU64>,
+    total: Arc<AtomicU64>,
 }
 
-impl Drop for CountedBytes {
+impl Drop for ByteReservation {
     fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-impl Proposals {
+impl ProposalQueue {
     /// Spawns the batcher, which exits when the last clone is dropped. At most `capacity` proposals can be queued. New
     /// writes are rejected while the deduplication table exceeds `max_dedup_bytes`.
     pub fn start<R: AsyncRuntime>(
-        group: Group<R>,
+        group: RaftGroup<R>,
         cluster_clock: ClusterClock,
-        limit: usize,
-        answers_bytes: u64,
-    ) -> Proposals {
-        let (queue, waiting) = mpsc::channel(limit);
-        let confirmations = Arc::<WaitClock>::default();
-        drop(R::spawn(Batcher::new(group, cluster_clock, waiting, answers_bytes, confirmations.clone()).run()));
-        Proposals { queue, confirmations, slots: Arc::new(Semaphore::new(limit)), bytes: Arc::default() }
+        capacity: usize,
+        max_dedup_bytes: u64,
+    ) -> ProposalQueue {
+        let (queue, receiver) = mpsc::channel(capacity);
+        let quorum_timer = Arc::<StallTimer>::default();
+        drop(R::spawn(Batcher::new(group, cluster_clock, receiver, max_dedup_bytes, quorum_timer.clone()).run()));
+        ProposalQueue {
+            queue,
+            quorum_timer,
+            slots: Arc::new(Semaphore::new(capacity)),
+            in_flight_bytes: Arc::default(),
+        }
     }
 
     /// Returns whether the queue is full, in which case the next write is rejected.
@@ -113,31 +118,31 @@ impl Proposals {
 
     /// Returns how long the in-flight entry has waited for a quorum, excluding the expected transfer time. Zero if no
     /// entry is in flight.
-    pub fn unconfirmed(&self) -> Duration {
-        self.confirmations.waits(time::now())
+    pub fn quorum_wait_time(&self) -> Duration {
+        self.quorum_timer.elapsed(time::now())
     }
 
     /// Waits until every accepted write has completed.
-    pub async fn all_answered(&self) {
-        while self.bytes.load(Ordering::Relaxed) > 0 {
-            tokio::time::sleep(ANSWERED_CHECK).await;
+    pub async fn wait_until_drained(&self) {
+        while self.in_flight_bytes.load(Ordering::Relaxed) > 0 {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
     /// Commits and applies the writes of one request, using a single queue slot. Their total size must not exceed the
     /// request size limit.
-    pub async fn write(&self, writes: Vec<Write>) -> Result<Vec<Answer>, ProposeError> {
+    pub async fn write(&self, writes: Vec<WriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| ProposeError::Overloaded)?;
-        let bytes = writes.iter().map(encoded_at_most).sum();
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let size = CountedBytes { bytes, all: self.bytes.clone() };
-        if before > 0 && before + bytes > WAITING_BYTES_LIMIT {
+        let bytes = writes.iter().map(max_encoded_size).sum();
+        let previous_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let reservation = ByteReservation { bytes, total: self.in_flight_bytes.clone() };
+        if previous_bytes > 0 && previous_bytes + bytes > MAX_IN_FLIGHT_BYTES {
             return Err(ProposeError::Overloaded);
         }
-        let (answer, answered) = oneshot::channel();
+        let (reply_tx, reply_rx) = oneshot::channel();
         // Holding a slot guarantees capacity. If the queue is closed, the receive below fails.
-        let _ = self.queue.try_send((Waiting { writes, size, answer }, slot));
-        answered.await.unwrap_or_else(|_| Err(ProposeError::Unknown("raft is stopping".to_owned())))
+        let _ = self.queue.try_send((Proposal { writes, reservation, reply_tx }, slot));
+        reply_rx.await.unwrap_or_else(|_| Err(ProposeError::Unknown("raft is stopping".to_owned())))
     }
 }
 
@@ -146,60 +151,60 @@ impl Proposals {
 /// An operation consists of its key and value, a tag, two lengths and two integers of up to 9 bytes. The write adds the
 /// request ID, the caller and a length. A user or image command takes less than 512 bytes, excluding the user name or
 /// the image's rights. Each right takes less than 64 bytes.
-fn encoded_at_most(write: &Write) -> u64 {
+fn max_encoded_size(write: &WriteCommand) -> u64 {
     let operations = write.operations().iter().map(|operation| operation.size_bytes() as u64 + 32);
-    let others = match &write.request {
-        Request::Kv(_) => 0,
-        Request::User { .. } => 512 + NAME_LIMIT as u64,
-        Request::Image(command) => 512 + 64 * command.rights() as u64,
-        Request::Letter(command) => 512 + 2 * command.size_bytes() as u64,
-        Request::Link(command) => 512 + 2 * command.size_bytes() as u64,
+    let command_bytes = match &write.request {
+        LedgerRequest::Kv(_) => 0,
+        LedgerRequest::User { .. } => 512 + MAX_NAME_BYTES as u64,
+        LedgerRequest::Image(command) => 512 + 64 * command.rights_count() as u64,
+        LedgerRequest::Letter(command) => 512 + 2 * command.size_bytes() as u64,
+        LedgerRequest::Link(command) => 512 + 2 * command.size_bytes() as u64,
     };
-    64 + operations.sum::<u64>() + others
+    64 + operations.sum::<u64>() + command_bytes
 }
 
 /// The task that batches proposals into log entries and returns their results.
 struct Batcher<R: AsyncRuntime> {
-    group: Group<R>,
-    queue: mpsc::Receiver<Queued>,
-    answers_bytes: u64,
+    group: RaftGroup<R>,
+    queue: mpsc::Receiver<QueuedProposal>,
+    max_dedup_bytes: u64,
     cluster_clock: ClusterClock,
     clock: LeaderClock,
     group_commit: GroupCommit,
     /// A proposal that did not fit in the previous entry and starts the next batch.
-    left_over: Option<Waiting>,
+    carry_over: Option<Proposal>,
     /// Tracks how long the in-flight entry has waited for a quorum, excluding the expected transfer time.
-    confirmations: Arc<WaitClock>,
+    quorum_timer: Arc<StallTimer>,
     /// Set after an empty entry is applied, since more keys may be due to expire.
     is_expiring: bool,
 }
 
 /// The two timestamps of an entry.
 #[derive(Clone, Copy)]
-struct Times {
+struct EntryTimestamps {
     /// Ledger time, used for durations.
-    stamp: Stamp,
+    stamp: LedgerTime,
     /// Cluster wall-clock time, used for signatures and absolute expiry times.
-    date: Date,
+    date: UnixMillis,
 }
 
 impl<R: AsyncRuntime> Batcher<R> {
     fn new(
-        group: Group<R>,
+        group: RaftGroup<R>,
         cluster_clock: ClusterClock,
-        queue: mpsc::Receiver<Queued>,
-        answers_bytes: u64,
-        confirmations: Arc<WaitClock>,
+        queue: mpsc::Receiver<QueuedProposal>,
+        max_dedup_bytes: u64,
+        quorum_timer: Arc<StallTimer>,
     ) -> Self {
         Batcher {
             group,
             queue,
-            answers_bytes,
+            max_dedup_bytes,
             cluster_clock,
             clock: LeaderClock::default(),
             group_commit: GroupCommit::default(),
-            left_over: None,
-            confirmations,
+            carry_over: None,
+            quorum_timer,
             is_expiring: false,
         }
     }
@@ -207,16 +212,16 @@ impl<R: AsyncRuntime> Batcher<R> {
     /// Commits one batch at a time until all senders are dropped.
     async fn run(mut self) {
         loop {
-            match self.next(if self.is_expiring { Duration::ZERO } else { EXPIRY_CHECK }).await {
+            match self.recv_timeout(if self.is_expiring { Duration::ZERO } else { EXPIRY_CHECK_INTERVAL }).await {
                 Some(first) => {
-                    let mut taken = self.gather(first).await;
-                    let times = self.times(&mut taken);
-                    if taken.is_empty() {
+                    let mut batch = self.collect_batch(first).await;
+                    let timestamps = self.admit_batch(&mut batch);
+                    if batch.is_empty() {
                         // The deduplication table is full and every write was rejected. Only advancing time evicts its
                         // results.
                         self.advance_time().await;
                     } else {
-                        self.commit(times, taken).await;
+                        self.commit(timestamps, batch).await;
                     }
                 }
                 None if self.queue.is_closed() => return,
@@ -226,119 +231,121 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 
     /// Dequeues the next proposal without waiting.
-    fn take_waiting(&mut self) -> Option<Waiting> {
-        self.left_over.take().or_else(|| self.queue.try_recv().ok().map(|(waiting, _)| waiting))
+    fn try_recv(&mut self) -> Option<Proposal> {
+        self.carry_over.take().or_else(|| self.queue.try_recv().ok().map(|(proposal, _)| proposal))
     }
 
     /// Waits up to `timeout` for a proposal. Returns `None` immediately if the queue is closed.
-    async fn next(&mut self, pause: Duration) -> Option<Waiting> {
-        if let Some(waiting) = self.take_waiting() {
-            return Some(waiting);
+    async fn recv_timeout(&mut self, timeout: Duration) -> Option<Proposal> {
+        if let Some(proposal) = self.try_recv() {
+            return Some(proposal);
         }
-        let received = Types::<R>::timeout(pause, self.queue.recv()).await;
-        received.ok().flatten().map(|(waiting, _)| waiting)
+        let received = TypeConfig::<R>::timeout(timeout, self.queue.recv()).await;
+        received.ok().flatten().map(|(proposal, _)| proposal)
     }
 
     /// Collects a batch: `first`, all queued proposals, and any that arrive within the group commit window.
-    async fn gather(&mut self, first: Waiting) -> Vec<Waiting> {
-        let (mut writes, mut bytes) = (first.writes.len(), first.size.bytes);
-        let mut taken = vec![first];
-        let begun = Types::<R>::now();
-        while writes < ENTRY_WRITES && bytes < ENTRY_BYTES {
-            let next = match (self.take_waiting(), self.group_commit.wait(taken.len(), begun.elapsed())) {
+    async fn collect_batch(&mut self, first: Proposal) -> Vec<Proposal> {
+        let (mut write_count, mut bytes) = (first.writes.len(), first.reservation.bytes);
+        let mut batch = vec![first];
+        let start = TypeConfig::<R>::now();
+        while write_count < MAX_WRITES_PER_ENTRY && bytes < MAX_ENTRY_BYTES {
+            let next = match (self.try_recv(), self.group_commit.wait(batch.len(), start.elapsed())) {
                 (Some(next), _) => next,
-                (None, Some(wait)) => match self.next(wait).await {
+                (None, Some(wait)) => match self.recv_timeout(wait).await {
                     Some(next) => next,
                     None => break,
                 },
                 (None, None) => break,
             };
-            (writes, bytes) = (writes + next.writes.len(), bytes + next.size.bytes);
-            if writes > ENTRY_WRITES || bytes > ENTRY_BYTES {
-                self.left_over = Some(next);
+            (write_count, bytes) = (write_count + next.writes.len(), bytes + next.reservation.bytes);
+            if write_count > MAX_WRITES_PER_ENTRY || bytes > MAX_ENTRY_BYTES {
+                self.carry_over = Some(next);
                 break;
             }
-            taken.push(next);
+            batch.push(next);
         }
-        taken
+        batch
     }
 
     /// Rejects and removes the proposals whose results would not fit in the deduplication table, and returns the
     /// timestamps for the next entry.
-    fn times(&mut self, taken: &mut Vec<Waiting>) -> Times {
-        let limit = self.answers_bytes;
-        self.read(|ledger, times, leads| {
-            let is_full = ledger.answers_bytes() > limit;
-            let is_full_without_trace = ledger.without_trace_bytes() > WITHOUT_TRACE_LIMIT_BYTES;
-            if leads && (is_full || is_full_without_trace) {
-                refuse_new(taken, |write| {
-                    let would_be_kept = match &write.request {
-                        Request::Kv(_) => is_full,
-                        Request::User { .. } | Request::Letter(_) | Request::Link(_) => false,
-                        Request::Image(command) => is_full_without_trace && !command.action.passes_a_full_memory(),
+    fn admit_batch(&mut self, batch: &mut Vec<Proposal>) -> EntryTimestamps {
+        let max_dedup_bytes = self.max_dedup_bytes;
+        self.with_ledger(|ledger, timestamps, is_leader| {
+            let is_full = ledger.dedup_bytes() > max_dedup_bytes;
+            let is_noop_full = ledger.unrecorded_dedup_bytes() > MAX_NOOP_DEDUP_BYTES;
+            if is_leader && (is_full || is_noop_full) {
+                reject_new_writes(batch, |write| {
+                    let exceeds_limit = match &write.request {
+                        LedgerRequest::Kv(_) => is_full,
+                        LedgerRequest::User { .. } | LedgerRequest::Letter(_) | LedgerRequest::Link(_) => false,
+                        LedgerRequest::Image(command) => is_noop_full && !command.action.is_allowed_when_dedup_full(),
                     };
-                    !would_be_kept || ledger.has_answered(write)
+                    !exceeds_limit || ledger.is_duplicate(write)
                 });
             }
-            times
+            timestamps
         })
     }
 
     /// Calls the closure with the ledger, the timestamps for the next entry, and whether this node is the leader.
-    fn read<T>(&mut self, read: impl FnOnce(&Ledger, Times, bool) -> T) -> T {
-        let (leads, term) = {
+    fn with_ledger<T>(&mut self, with_ledger: impl FnOnce(&Ledger, EntryTimestamps, bool) -> T) -> T {
+        let (is_leader, term) = {
             let metrics = self.group.raft().server_metrics();
             let metrics = metrics.borrow_watched();
             (metrics.state == ServerState::Leader, Term(metrics.vote.leader_id().term))
         };
-        if !leads {
+        if !is_leader {
             // Reset the clock now, because the metrics may still show the old term when this node next becomes leader.
             self.clock = LeaderClock::default();
         }
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
-        let known = self.cluster_clock.date(ledger.date());
+        let quorum_time = self.cluster_clock.now(ledger.date());
         // Until the quorum time is known, the local clock drives ledger time, where skew has little effect. It must not
         // set the wall-clock timestamp, which can never move backward.
-        let wall = known.unwrap_or_else(|| Date(time::unix_millis()));
-        let stamp = self.clock.stamp(term, time::now(), Stamp(wall.0), ledger.stamp());
-        read(ledger, Times { stamp, date: known.unwrap_or(ledger.date()) }, leads)
+        let wall_time = quorum_time.unwrap_or_else(|| UnixMillis(time::unix_millis()));
+        let stamp = self.clock.stamp(term, time::now(), LedgerTime(wall_time.0), ledger.stamp());
+        with_ledger(ledger, EntryTimestamps { stamp, date: quorum_time.unwrap_or(ledger.date()) }, is_leader)
     }
 
     /// Commits a batch as one entry and sends the results. An empty batch only advances the ledger time.
-    async fn commit(&mut self, Times { stamp, date }: Times, taken: Vec<Waiting>) {
-        let bytes: u64 = taken.iter().map(|waiting| waiting.size.bytes).sum();
+    async fn commit(&mut self, EntryTimestamps { stamp, date }: EntryTimestamps, batch: Vec<Proposal>) {
+        let bytes: u64 = batch.iter().map(|proposal| proposal.reservation.bytes).sum();
         let mut writes = Vec::new();
-        let mut waiters = Vec::with_capacity(taken.len());
-        for waiting in taken {
-            waiters.push((waiting.answer, waiting.writes.len(), waiting.size));
-            writes.extend(waiting.writes);
+        let mut waiters = Vec::with_capacity(batch.len());
+        for proposal in batch {
+            waiters.push((proposal.reply_tx, proposal.writes.len(), proposal.reservation));
+            writes.extend(proposal.writes);
         }
-        let begun = Types::<R>::now();
-        self.confirmations.begin(time::now() + time_on_the_way(bytes as usize));
+        let start = TypeConfig::<R>::now();
+        self.quorum_timer.start(time::now() + max_transfer_time(bytes as usize));
         let group = self.group.clone();
-        let mut applied = pin!(group.propose(Command::Ledger { stamp, date, writes: writes.into() }));
+        let mut commit = pin!(group.propose(Command::Ledger { stamp, date, writes: writes.into() }));
         let applied = loop {
-            match Types::<R>::timeout(STALLED_AFTER, &mut applied).await {
+            match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
-                Err(_) => self.refuse_waiting(),
+                Err(_) => self.reject_queued(),
             }
         };
-        self.confirmations.end();
+        self.quorum_timer.stop();
         self.is_expiring = waiters.is_empty() && applied.is_ok();
         if !waiters.is_empty() {
-            let others = self.queue.len() + usize::from(self.left_over.is_some());
-            self.group_commit.entry_done(waiters.len(), begun.elapsed(), others);
+            let queued = self.queue.len() + usize::from(self.carry_over.is_some());
+            self.group_commit.entry_done(waiters.len(), start.elapsed(), queued);
         }
         match applied.map(|applied| applied.outcome) {
-            Ok(Outcome::Answered(answers)) => {
-                let mut answers = answers.into_iter();
-                for (waiter, writes, _) in waiters {
+            Ok(CommandOutcome::Answered(results)) => {
+                let mut results = results.into_iter();
+                for (waiter, write_count, _) in waiters {
                     // The caller may have dropped the receiver.
-                    let _ = waiter.send(Ok(answers.by_ref().take(writes).collect()));
+                    let _ = waiter.send(Ok(results.by_ref().take(write_count).collect()));
                 }
             }
-            Ok(Outcome::Recorded) => log::error!("node {}: writes were taken for something else", self.group.me()),
+            Ok(CommandOutcome::Recorded) => {
+                log::error!("node {}: writes were taken for something else", self.group.me())
+            }
             Err(error) => {
                 for (waiter, ..) in waiters {
                     let _ = waiter.send(Err(error.clone()));
@@ -348,11 +355,11 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 
     /// Rejects all queued proposals because the in-flight entry is stalled.
-    fn refuse_waiting(&mut self) {
-        let why = self.group.must_lead().err().unwrap_or(ProposeError::NoQuorum);
-        while let Some(waiting) = self.take_waiting() {
+    fn reject_queued(&mut self) {
+        let error = self.group.ensure_leader().err().unwrap_or(ProposeError::NoQuorum);
+        while let Some(proposal) = self.try_recv() {
             // The caller may have dropped the receiver.
-            let _ = waiting.answer.send(Err(why.clone()));
+            let _ = proposal.reply_tx.send(Err(error.clone()));
         }
     }
 
@@ -361,29 +368,30 @@ impl<R: AsyncRuntime> Batcher<R> {
         // The clients of the previous batch are no longer expected to write again soon.
         self.group_commit = GroupCommit::default();
         self.is_expiring = false;
-        if let Some(times) = self.times_without_writes() {
-            self.commit(times, Vec::new()).await;
+        if let Some(timestamps) = self.empty_entry_timestamps() {
+            self.commit(timestamps, Vec::new()).await;
         }
     }
 
     /// Returns the timestamps for an empty entry if the leader needs one: either something is due to expire, or
-    /// something depends on the ledger time and it is at least [`IDLE_MS`] old.
-    fn times_without_writes(&mut self) -> Option<Times> {
-        self.read(|ledger, times, leads| {
-            let is_idle = ledger.waits_for_time() && times.stamp.0 >= ledger.stamp().0 + IDLE_MS;
-            let is_due = ledger.is_due(times.stamp) || ledger.has_images_due(times.date);
-            (leads && (is_idle || is_due)).then_some(times)
+    /// something depends on the ledger time and it is at least [`IDLE_TICK_INTERVAL_MS`] old.
+    fn empty_entry_timestamps(&mut self) -> Option<EntryTimestamps> {
+        self.with_ledger(|ledger, timestamps, is_leader| {
+            let is_idle = ledger.has_pending_expiry() && timestamps.stamp.0 >= ledger.stamp().0 + IDLE_TICK_INTERVAL_MS;
+            let is_due = ledger.has_expired_keys(timestamps.stamp) || ledger.has_expired_images(timestamps.date);
+            (is_leader && (is_idle || is_due)).then_some(timestamps)
         })
     }
 }
 
 /// Rejects and removes the proposals that would grow the deduplication table.
-fn refuse_new(taken: &mut Vec<Waiting>, needs_no_room: impl Fn(&Write) -> bool) {
-    let (known, new): (Vec<_>, Vec<_>) = taken.drain(..).partition(|waiting| waiting.writes.iter().all(&needs_no_room));
-    *taken = known;
-    for waiting in new {
+fn reject_new_writes(batch: &mut Vec<Proposal>, is_admissible: impl Fn(&WriteCommand) -> bool) {
+    let (admitted, rejected): (Vec<_>, Vec<_>) =
+        batch.drain(..).partition(|proposal| proposal.writes.iter().all(&is_admissible));
+    *batch = admitted;
+    for proposal in rejected {
         // The caller may have dropped the receiver.
-        let _ = waiting.answer.send(Err(ProposeError::Overloaded));
+        let _ = proposal.reply_tx.send(Err(ProposeError::Overloaded));
     }
 }
 
@@ -425,12 +433,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn an_encoded_write_is_no_larger_than_estimated(
+        fn encoded_size_never_exceeds_estimate(
             id in any::<[u8; 16]>(),
             operations in prop::collection::vec(operation(), 0..300),
         ) {
-            let write = Write::kv(RequestId(id), operations);
-            prop_assert!(codec::encode(&write).unwrap().len() as u64 <= encoded_at_most(&write));
+            let write = WriteCommand::kv(RequestId(id), operations);
+            prop_assert!(codec::encode(&write).unwrap().len() as u64 <= max_encoded_size(&write));
         }
     }
 
@@ -440,26 +448,36 @@ mod tests {
 
     /// Followers and restarted nodes must be able to decode an entry with more operations than any real one.
     #[test]
-    fn an_entry_of_very_many_operations_can_be_decoded() {
-        let write = Write::kv(RequestId([1; 16]), vec![add(); 256]);
-        let command =
-            Command::Ledger { stamp: Stamp(u64::MAX), date: Date(u64::MAX), writes: vec![write; ENTRY_WRITES].into() };
+    fn entry_with_many_operations_round_trips() {
+        let write = WriteCommand::kv(RequestId([1; 16]), vec![add(); 256]);
+        let command = Command::Ledger {
+            stamp: LedgerTime(u64::MAX),
+            date: UnixMillis(u64::MAX),
+            writes: vec![write; MAX_WRITES_PER_ENTRY].into(),
+        };
         let bytes = codec::encode(&command).unwrap();
         assert_eq!(codec::decode::<Command>(&bytes).unwrap(), command);
     }
 
     #[test]
-    fn only_repeated_writes_pass_while_the_memory_for_answers_is_full() {
-        let all = Arc::<AtomicU64>::default();
-        let waiting = |id: u8| {
-            let (answer, answered) = oneshot::channel();
-            let write = Write::kv(RequestId([id; 16]), vec![add()]);
-            (Waiting { writes: vec![write], size: CountedBytes { bytes: 0, all: all.clone() }, answer }, answered)
+    fn only_duplicates_are_admitted_when_dedup_table_is_full() {
+        let total = Arc::<AtomicU64>::default();
+        let new_proposal = |id: u8| {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            let write = WriteCommand::kv(RequestId([id; 16]), vec![add()]);
+            (
+                Proposal {
+                    writes: vec![write],
+                    reservation: ByteReservation { bytes: 0, total: total.clone() },
+                    reply_tx,
+                },
+                reply_rx,
+            )
         };
-        let ((known, _keep), (new, mut refused)) = (waiting(1), waiting(2));
-        let mut taken = vec![new, known];
-        refuse_new(&mut taken, |write| write.id == RequestId([1; 16]));
-        assert_eq!(taken.len(), 1);
-        assert_eq!(refused.try_recv().unwrap(), Err(ProposeError::Overloaded));
+        let ((duplicate, _reply_rx), (fresh, mut rejection)) = (new_proposal(1), new_proposal(2));
+        let mut batch = vec![fresh, duplicate];
+        reject_new_writes(&mut batch, |write| write.id == RequestId([1; 16]));
+        assert_eq!(batch.len(), 1);
+        assert_eq!(rejection.try_recv().unwrap(), Err(ProposeError::Overloaded));
     }
 }

@@ -7,15 +7,15 @@ use std::path::Path;
 use futures::stream;
 use image_cloud_base::id::{ClusterId, LogPosition, MemberId};
 use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::ledger::Ledger;
 use openraft::Membership;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 
 use super::log_store::SEGMENT_BYTES;
-use super::state::State;
-use super::state_machine::Applied;
-use super::types::{LogId, SnapshotMeta, StoredMembership, Tokio, Types, Vote, position};
+use super::state::ReplicatedState;
+use super::state_machine::AppliedState;
+use super::types::{LogId, SnapshotMeta, StoredMembership, Tokio, TypeConfig, Vote, log_position};
 use super::{RaftError, RaftNode, open_stores, storage_error};
 
 /// The replicated state, with its log position and cluster membership.
@@ -24,16 +24,16 @@ pub struct Replica {
     /// Position of the last applied entry.
     pub position: LogPosition,
     /// The cluster members and their addresses.
-    pub members: BTreeMap<MemberId, Place>,
+    pub members: BTreeMap<MemberId, MemberAddresses>,
     /// The voting members. Backups do not record roles, so every member of a replica read from a backup is a voter.
     pub voters: BTreeSet<MemberId>,
-    state: State,
+    state: ReplicatedState,
 }
 
-impl From<Applied> for Replica {
-    fn from(Applied { last, membership, state }: Applied) -> Replica {
-        let members = membership.nodes().map(|(member, place)| (*member, place.clone())).collect();
-        Replica { position: position(last), members, voters: membership.voter_ids().collect(), state }
+impl From<AppliedState> for Replica {
+    fn from(AppliedState { last, membership, state }: AppliedState) -> Replica {
+        let members = membership.nodes().map(|(member, addresses)| (*member, addresses.clone())).collect();
+        Replica { position: log_position(last), members, voters: membership.voter_ids().collect(), state }
     }
 }
 
@@ -51,11 +51,11 @@ impl Replica {
     /// Fails if `state` is not a valid encoded state.
     pub fn read(
         position: LogPosition,
-        members: BTreeMap<MemberId, Place>,
+        members: BTreeMap<MemberId, MemberAddresses>,
         state: &[u8],
     ) -> Result<Replica, CodecError> {
         let voters = members.keys().copied().collect();
-        Ok(Replica { position, members, voters, state: State::from_snapshot(state)? })
+        Ok(Replica { position, members, voters, state: ReplicatedState::from_snapshot(state)? })
     }
 
     /// Loads a stopped node's state from `directory` by applying every log entry on top of the snapshot. Entries not
@@ -64,22 +64,23 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`RaftError::Directory`] on I/O errors, or [`RaftError::Corrupt`].
-    pub async fn of_stopped(node: MemberId, directory: &Path) -> Result<Replica, RaftError> {
+    pub async fn load_offline(node: MemberId, directory: &Path) -> Result<Replica, RaftError> {
         let (mut log, mut machine) = open_stores(node, directory, SEGMENT_BYTES)?;
-        let damaged = |error| storage_error(node, "read", directory, &error);
+        let read_error = |error| storage_error(node, "read", directory, &error);
         loop {
-            let from = position(machine.applied().last).length;
-            let entries = log.limited_get_log_entries(from, u64::MAX).await.map_err(damaged)?;
+            let next_index = log_position(machine.applied().last).length;
+            let entries = log.limited_get_log_entries(next_index, u64::MAX).await.map_err(read_error)?;
             match entries.first() {
                 None => break,
-                Some(first) if first.log_id.index() == from => {}
+                Some(first) if first.log_id.index() == next_index => {}
                 Some(first) => {
-                    let what = format!("the log goes on with entry {}, those from {from} on are missing", first.log_id);
-                    return Err(damaged(std::io::Error::new(std::io::ErrorKind::InvalidData, what)));
+                    let message =
+                        format!("the log goes on with entry {}, those from {next_index} on are missing", first.log_id);
+                    return Err(read_error(std::io::Error::new(std::io::ErrorKind::InvalidData, message)));
                 }
             }
             let entries = stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
-            RaftStateMachine::<Types<Tokio>>::apply(&mut machine, entries).await.map_err(damaged)?;
+            RaftStateMachine::<TypeConfig<Tokio>>::apply(&mut machine, entries).await.map_err(read_error)?;
         }
         let applied = machine.applied().clone();
         Ok(applied.into())
@@ -90,22 +91,33 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`RaftError::Directory`] on I/O errors.
-    pub async fn leave_to(mut self, heir: MemberId, place: Place, directory: &Path) -> Result<(), RaftError> {
-        let failed = |error| storage_error(heir, "write", directory, &error);
-        self.state.leave_to(&self.members.into_keys().collect(), heir, place.since_unix_ms.unwrap_or_default());
+    pub async fn restore_as_sole_member(
+        mut self,
+        member: MemberId,
+        addresses: MemberAddresses,
+        directory: &Path,
+    ) -> Result<(), RaftError> {
+        let write_error = |error| storage_error(member, "write", directory, &error);
+        self.state.reset_to_sole_member(
+            &self.members.into_keys().collect(),
+            member,
+            addresses.since_unix_ms.unwrap_or_default(),
+        );
         // Simulate one more entry, in a new term, that makes `member` the sole member.
         let term = self.position.term.0 + 1;
-        let last = LogId::new_term_index(term, self.position.length);
-        let membership = Membership::new(vec![[heir].into()], BTreeMap::from([(heir, place)]));
-        let membership = membership.map_err(|error| failed(std::io::Error::other(error)))?;
-        let meta =
-            SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership) };
-        let state = codec::encode_snapshot(&self.state).map_err(|error| failed(std::io::Error::other(error)))?;
+        let last_log_id = LogId::new_term_index(term, self.position.length);
+        let membership = Membership::new(vec![[member].into()], BTreeMap::from([(member, addresses)]));
+        let membership = membership.map_err(|error| write_error(std::io::Error::other(error)))?;
+        let meta = SnapshotMeta {
+            last_log_id: Some(last_log_id),
+            last_membership: StoredMembership::new(Some(last_log_id), membership),
+        };
+        let state = codec::encode_snapshot(&self.state).map_err(|error| write_error(std::io::Error::other(error)))?;
         drop(self.state);
-        let (mut log, machine) = open_stores(heir, directory, SEGMENT_BYTES)?;
+        let (mut log, machine) = open_stores(member, directory, SEGMENT_BYTES)?;
         // The vote's term must be at least the last entry's term.
-        log.save_vote(&Vote::new(term, heir)).await.map_err(failed)?;
-        machine.save(&meta, &state).map_err(failed)
+        log.save_vote(&Vote::new(term, member)).await.map_err(write_error)?;
+        machine.save_snapshot(&meta, &state).map_err(write_error)
     }
 
     /// Returns the cluster ID, or `None` if the cluster was never initialized.
@@ -119,7 +131,7 @@ impl Replica {
     }
 
     /// Returns the full state for encoding.
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &ReplicatedState {
         &self.state
     }
 }

@@ -22,7 +22,7 @@ pub struct StoredSnapshot {
 /// Storage for the latest snapshot. Nodes use a file, and the simulator uses memory.
 pub trait SnapshotStore: Send + Sync + 'static {
     /// Replaces the stored snapshot. The new one is durable when this returns.
-    fn save(&self, description: &[u8], state: &[u8]) -> io::Result<()>;
+    fn save(&self, meta: &[u8], state: &[u8]) -> io::Result<()>;
 
     /// Loads the stored snapshot, if any.
     ///
@@ -33,23 +33,23 @@ pub trait SnapshotStore: Send + Sync + 'static {
 
 /// A [`SnapshotStore`] backed by a file.
 #[derive(Debug)]
-pub struct FileSnapshots {
+pub struct FileSnapshotStore {
     directory: PathBuf,
 }
 
-impl FileSnapshots {
+impl FileSnapshotStore {
     /// Opens an existing directory and cleans up after a crash.
     pub fn open(directory: &Path) -> io::Result<Self> {
-        let snapshots = FileSnapshots { directory: directory.to_owned() };
+        let store = FileSnapshotStore { directory: directory.to_owned() };
         // Remove any partially written snapshot to reclaim its space.
-        match fs::remove_file(snapshots.unfinished()) {
+        match fs::remove_file(store.temp_path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         // A killed process may have renamed a snapshot into place without syncing the directory. Sync it before the log
         // relies on that snapshot.
         File::open(directory)?.sync_all()?;
-        Ok(snapshots)
+        Ok(store)
     }
 
     fn path(&self) -> PathBuf {
@@ -57,27 +57,27 @@ impl FileSnapshots {
     }
 
     /// Returns the path at which a new snapshot is written before being renamed.
-    fn unfinished(&self) -> PathBuf {
+    fn temp_path(&self) -> PathBuf {
         self.directory.join("snapshot.new")
     }
 }
 
-impl SnapshotStore for FileSnapshots {
-    fn save(&self, description: &[u8], state: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(description.len()).map_err(io::Error::other)?.to_be_bytes();
-        let parts = [&length, description, state];
+impl SnapshotStore for FileSnapshotStore {
+    fn save(&self, meta: &[u8], state: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(meta.len()).map_err(io::Error::other)?.to_be_bytes();
+        let parts = [&length, meta, state];
         let mut hasher = blake3::Hasher::new();
         for part in parts {
             hasher.update(part);
         }
-        let mut file = File::create(self.unfinished())?;
+        let mut file = File::create(self.temp_path())?;
         file.write_all(&MAGIC)?;
         file.write_all(hasher.finalize().as_bytes())?;
         for part in parts {
             file.write_all(part)?;
         }
         file.sync_all()?;
-        fs::rename(self.unfinished(), self.path())?;
+        fs::rename(self.temp_path(), self.path())?;
         File::open(&self.directory)?.sync_all()
     }
 
@@ -87,26 +87,27 @@ impl SnapshotStore for FileSnapshots {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let damaged = |what| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {what}", self.path().display()));
+        let corrupt =
+            |reason| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", self.path().display()));
         let mut magic = [0; MAGIC.len()];
         if file.read_exact(&mut magic).is_err() || magic != MAGIC {
-            return Err(damaged("not a snapshot of this version"));
+            return Err(corrupt("not a snapshot of this version"));
         }
-        let mut head = [0; HASH_BYTES + LENGTH_BYTES];
-        file.read_exact(&mut head).map_err(|_| damaged("it ends too early"))?;
-        let (hash, length) = head.split_at(HASH_BYTES);
+        let mut header = [0; HASH_BYTES + LENGTH_BYTES];
+        file.read_exact(&mut header).map_err(|_| corrupt("it ends too early"))?;
+        let (hash, length) = header.split_at(HASH_BYTES);
         let mut hasher = blake3::Hasher::new();
         hasher.update(length);
         let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
         // `length` is untrusted until the hash is verified, so do not preallocate from it.
-        let mut description = Vec::new();
-        (&file).take(length).read_to_end(&mut description)?;
+        let mut meta = Vec::new();
+        (&file).take(length).read_to_end(&mut meta)?;
         let mut state = Vec::new();
         file.read_to_end(&mut state)?;
-        if hasher.update(&description).update(&state).finalize().as_bytes() != hash {
-            return Err(damaged("its checksum is wrong"));
+        if hasher.update(&meta).update(&state).finalize().as_bytes() != hash {
+            return Err(corrupt("its checksum is wrong"));
         }
-        Ok(Some(StoredSnapshot { description, state }))
+        Ok(Some(StoredSnapshot { description: meta, state }))
     }
 }
 
@@ -115,29 +116,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_replaced_as_a_whole_and_damage_is_noticed() {
+    fn snapshot_is_replaced_atomically_and_corruption_is_detected() {
         let directory = tempfile::tempdir().unwrap();
-        let store = FileSnapshots::open(directory.path()).unwrap();
+        let store = FileSnapshotStore::open(directory.path()).unwrap();
         assert_eq!(store.load().unwrap(), None);
         store.save(b"one", b"first").unwrap();
         store.save(b"two", b"second").unwrap();
         // Simulate a crash during the next save.
-        fs::write(store.unfinished(), b"half").unwrap();
-        let store = FileSnapshots::open(directory.path()).unwrap();
-        let second = StoredSnapshot { description: b"two".to_vec(), state: b"second".to_vec() };
-        assert_eq!(store.load().unwrap(), Some(second));
-        assert!(!store.unfinished().exists(), "what a crash has left takes no space");
+        fs::write(store.temp_path(), b"half").unwrap();
+        let store = FileSnapshotStore::open(directory.path()).unwrap();
+        let expected = StoredSnapshot { description: b"two".to_vec(), state: b"second".to_vec() };
+        assert_eq!(store.load().unwrap(), Some(expected));
+        assert!(!store.temp_path().exists(), "what a crash has left takes no space");
 
         let mut bytes = fs::read(store.path()).unwrap();
-        let refused = |bytes: &[u8], what: &str| {
+        let assert_rejected = |bytes: &[u8], context: &str| {
             fs::write(store.path(), bytes).unwrap();
-            assert_eq!(store.load().unwrap_err().kind(), io::ErrorKind::InvalidData, "{what}");
+            assert_eq!(store.load().unwrap_err().kind(), io::ErrorKind::InvalidData, "{context}");
         };
-        for at in 0..bytes.len() {
-            bytes[at] ^= 1;
-            refused(&bytes, &format!("byte {at}"));
-            bytes[at] ^= 1;
-            refused(&bytes[..at], &format!("cut at {at}"));
+        for offset in 0..bytes.len() {
+            bytes[offset] ^= 1;
+            assert_rejected(&bytes, &format!("byte {offset}"));
+            bytes[offset] ^= 1;
+            assert_rejected(&bytes[..offset], &format!("cut at {offset}"));
         }
     }
 }

@@ -2,47 +2,47 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::Moment;
+use image_cloud_base::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
-pub struct WaitClock {
+pub struct StallTimer {
     /// Start of the current wait, or `None` if the timer is stopped.
-    since: Mutex<Option<Moment>>,
+    started_at: Mutex<Option<MonotonicTime>>,
     /// Number and total duration of the recorded waits.
-    ended: Mutex<(u64, Duration)>,
+    totals: Mutex<(u64, Duration)>,
 }
 
-impl WaitClock {
+impl StallTimer {
     /// Starts or restarts the timer. `now` may be in the future, in which case timing starts then.
-    pub fn begin(&self, now: Moment) {
-        *self.since() = Some(now);
+    pub fn start(&self, now: MonotonicTime) {
+        *self.lock_started_at() = Some(now);
     }
 
-    pub fn end(&self) {
-        *self.since() = None;
+    pub fn stop(&self) {
+        *self.lock_started_at() = None;
     }
 
     /// Stops the timer and adds the wait to the totals.
-    pub fn count(&self, now: Moment) {
-        if let Some(since) = self.since().take() {
-            let mut ended = self.ended.lock();
-            *ended = (ended.0 + 1, ended.1 + now.since(since));
+    pub fn stop_and_record(&self, now: MonotonicTime) {
+        if let Some(started_at) = self.lock_started_at().take() {
+            let mut totals = self.totals.lock();
+            *totals = (totals.0 + 1, totals.1 + now.since(started_at));
         }
     }
 
     /// Returns the number and total duration of the recorded waits.
-    pub fn counted(&self) -> (u64, Duration) {
-        *self.ended.lock()
+    pub fn totals(&self) -> (u64, Duration) {
+        *self.totals.lock()
     }
 
     /// Returns the duration of the current wait, or zero if the timer is stopped.
-    pub fn waits(&self, now: Moment) -> Duration {
-        self.since().map_or(Duration::ZERO, |since| now.since(since))
+    pub fn elapsed(&self, now: MonotonicTime) -> Duration {
+        self.lock_started_at().map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 
-    fn since(&self) -> MutexGuard<'_, Option<Moment>> {
-        self.since.lock()
+    fn lock_started_at(&self) -> MutexGuard<'_, Option<MonotonicTime>> {
+        self.started_at.lock()
     }
 }
 
@@ -50,17 +50,17 @@ impl WaitClock {
 mod tests {
     use super::*;
 
-    const fn ms(milliseconds: u64) -> Moment {
-        Moment::from_millis(milliseconds)
+    const fn ms(milliseconds: u64) -> MonotonicTime {
+        MonotonicTime::from_millis(milliseconds)
     }
 
     #[test]
-    fn a_stall_is_the_time_since_the_wait_began() {
-        let clock = WaitClock::default();
-        assert_eq!(clock.waits(ms(9000)), Duration::ZERO, "nothing waits");
-        clock.begin(ms(9000));
-        assert_eq!(clock.waits(ms(9500)), Duration::from_millis(500));
-        clock.end();
-        assert_eq!(clock.waits(ms(9999)), Duration::ZERO);
+    fn elapsed_is_measured_from_start_until_stop() {
+        let timer = StallTimer::default();
+        assert_eq!(timer.elapsed(ms(9000)), Duration::ZERO, "nothing waits");
+        timer.start(ms(9000));
+        assert_eq!(timer.elapsed(ms(9500)), Duration::from_millis(500));
+        timer.stop();
+        assert_eq!(timer.elapsed(ms(9999)), Duration::ZERO);
     }
 }

@@ -2,138 +2,139 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use image_cloud_base::config::newest_level;
+use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{ClusterId, MemberId};
-use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{Change, Write};
-use image_cloud_core::ledger::{Kept, Ledger, Letters, Links, Resets, Withdrawals};
+use image_cloud_base::protocol::ledger::{KvChange, WriteCommand};
+use image_cloud_core::ledger::{InboxTable, KeyResets, Ledger, OfferBlobs, ShareLinkTable, Withdrawals};
 use serde::{Serialize, Serializer};
 
-use crate::raft::types::{Command, Outcome};
+use crate::raft::types::{Command, CommandOutcome};
 
 /// Number of elections retained in the state.
-pub const ELECTIONS_LIMIT: usize = 64;
+pub const MAX_ELECTION_HISTORY: usize = 64;
 
 /// Number of removed members retained in the state.
-pub const REMOVED_LIMIT: usize = 1024;
+pub const MAX_REMOVED_MEMBERS: usize = 1024;
 
 /// The result of applying the log's entries in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
-    level: Level,
+pub struct ReplicatedState {
+    version: ClusterVersion,
     cluster_id: Option<ClusterId>,
     elections: VecDeque<ElectionResult>,
     ledger: Ledger,
-    /// The last [`REMOVED_LIMIT`] incarnations removed from the membership. If one of them connects, it is notified of
+    /// The last [`MAX_REMOVED_MEMBERS`] incarnations removed from the membership. If one of them connects, it is notified of
     /// its removal and stops. None of them can rejoin.
     removed: VecDeque<MemberId>,
 }
 
 /// The snapshot format that predates the inbox. Current snapshots start with the same fields.
-type WithoutLetters = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
+type PreInboxSnapshot = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
 /// Snapshot formats of the frozen cluster versions. Version 9 appends [`Withdrawals`] to the version 8 format.
-type Level7 = (WithoutLetters, Letters);
-type Level8 = (u8, Level, Level7, Kept, Links, Resets);
+type SnapshotV7 = (PreInboxSnapshot, InboxTable);
+type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobs, ShareLinkTable, KeyResets);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
 /// they start with 0 or 1, the `Option` tag of the cluster ID.
-const NAMES_LEVEL: u8 = 2;
+const VERSIONED_SNAPSHOT_TAG: u8 = 2;
 
 /// Encodes the state in the format of the cluster version rather than this binary's newest format, so that nodes on
 /// different releases produce identical snapshots and hashes.
-impl Serialize for State {
+impl Serialize for ReplicatedState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let State { level, cluster_id, elections, ledger, removed } = self;
-        let state = ((cluster_id, elections, ledger, removed), ledger.letters());
-        if *level == Level::UNNAMED {
+        let ReplicatedState { version, cluster_id, elections, ledger, removed } = self;
+        let state = ((cluster_id, elections, ledger, removed), ledger.inbox());
+        if *version == ClusterVersion::UNVERSIONED {
             return state.serialize(serializer);
         }
-        let level_8 = (NAMES_LEVEL, level, state, ledger.letters().kept(), ledger.links(), ledger.resets());
-        if *level < Level::WITHDRAWALS {
-            return level_8.serialize(serializer);
+        let v8 =
+            (VERSIONED_SNAPSHOT_TAG, version, state, ledger.inbox().offer_blobs(), ledger.links(), ledger.resets());
+        if *version < ClusterVersion::WITHDRAWALS {
+            return v8.serialize(serializer);
         }
-        (level_8, ledger.withdrawals()).serialize(serializer)
+        (v8, ledger.withdrawals()).serialize(serializer)
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Decodes a snapshot of any supported format, including the one that predates the inbox.
     ///
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
-    pub fn from_snapshot(bytes: &[u8]) -> Result<State, CodecError> {
-        let (level_8, withdrawals): (Level8, Withdrawals) = match *bytes {
-            [NAMES_LEVEL, level, ..] => match Level(level.into()) {
+    pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
+        let (v8, withdrawals): (SnapshotV8, Withdrawals) = match *bytes {
+            [VERSIONED_SNAPSHOT_TAG, version, ..] => match ClusterVersion(version.into()) {
                 // Check the version first, because the rest of a newer snapshot has an unknown format.
-                level if level > newest_level() => {
-                    return Err(CodecError::Malformed(format!("it is the state of {level}")));
+                version if version > max_supported_version() => {
+                    return Err(CodecError::Malformed(format!("it is the state of {version}")));
                 }
-                level if level >= Level::WITHDRAWALS => codec::decode_snapshot(bytes)?,
+                version if version >= ClusterVersion::WITHDRAWALS => codec::decode_snapshot(bytes)?,
                 _ => (codec::decode_snapshot(bytes)?, Withdrawals::default()),
             },
             _ => {
-                let without_letters =
-                    |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, Letters::default()));
-                let level_7 = codec::decode_snapshot::<Level7>(bytes).or_else(without_letters)?;
-                let (kept, links, resets, withdrawals) = Default::default();
-                ((NAMES_LEVEL, Level::UNNAMED, level_7, kept, links, resets), withdrawals)
+                let decode_pre_inbox =
+                    |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, InboxTable::default()));
+                let v7 = codec::decode_snapshot::<SnapshotV7>(bytes).or_else(decode_pre_inbox)?;
+                let (blobs, share_links, resets, withdrawals) = Default::default();
+                ((VERSIONED_SNAPSHOT_TAG, ClusterVersion::UNVERSIONED, v7, blobs, share_links, resets), withdrawals)
             }
         };
-        let (_, level, ((cluster_id, elections, ledger, removed), letters), kept, links, resets) = level_8;
-        let ledger = ledger.with_letters(letters.with_kept(kept)).with_links(links).with_resets(resets);
-        Ok(State { level, cluster_id, elections, ledger: ledger.with_withdrawals(withdrawals), removed })
+        let (_, version, ((cluster_id, elections, ledger, removed), inbox), blobs, share_links, resets) = v8;
+        let ledger = ledger.with_inbox(inbox.with_offer_blobs(blobs)).with_links(share_links).with_resets(resets);
+        Ok(ReplicatedState { version, cluster_id, elections, ledger: ledger.with_withdrawals(withdrawals), removed })
     }
 
     /// Applies the command of log entry `commit` (1-based) and appends the resulting ledger changes to `changes`.
-    pub fn apply(&mut self, commit: u64, command: Command, changes: &mut Vec<Change>) -> Outcome {
+    pub fn apply(&mut self, commit: u64, command: Command, changes: &mut Vec<KvChange>) -> CommandOutcome {
         match command {
-            Command::ProveLeadership => Outcome::Recorded,
+            Command::ProveLeadership => CommandOutcome::Recorded,
             Command::RecordElection(result) => {
-                if self.elections.len() == ELECTIONS_LIMIT {
+                if self.elections.len() == MAX_ELECTION_HISTORY {
                     self.elections.pop_front();
                 }
                 self.elections.push_back(result);
-                Outcome::Recorded
+                CommandOutcome::Recorded
             }
             Command::Ledger { stamp, date, writes } => {
                 changes.extend(self.ledger.advance(stamp, date));
-                let mut apply = |write: &Write| {
-                    let before = self.ledger.revision();
-                    let answer = self.ledger.apply(commit, write);
-                    if self.ledger.revision() > before {
-                        changes.extend(self.ledger.changes(write, &answer));
+                let mut apply = |write: &WriteCommand| {
+                    let previous_revision = self.ledger.revision();
+                    let result = self.ledger.apply(commit, write);
+                    if self.ledger.revision() > previous_revision {
+                        changes.extend(self.ledger.changes(write, &result));
                     }
-                    answer
+                    result
                 };
-                Outcome::Answered(writes.iter().map(&mut apply).collect())
+                CommandOutcome::Answered(writes.iter().map(&mut apply).collect())
             }
-            Command::Level(level) => {
-                if self.level < Level::WITHDRAWALS && level >= Level::WITHDRAWALS {
+            Command::Level(version) => {
+                if self.version < ClusterVersion::WITHDRAWALS && version >= ClusterVersion::WITHDRAWALS {
                     // Older snapshots omit this table, so replicas may have diverged. Reset it.
                     self.ledger = self.ledger.clone().with_withdrawals(Withdrawals::default());
                 }
-                self.level = self.level.max(level);
-                Outcome::Recorded
+                self.version = self.version.max(version);
+                CommandOutcome::Recorded
             }
         }
     }
 
     /// Records a membership change and marks departed members as removed. The first membership permanently determines
     /// the cluster ID.
-    pub fn apply_membership(&mut self, before: &BTreeSet<MemberId>, now: &BTreeSet<MemberId>) {
-        self.cluster_id.get_or_insert_with(|| cluster_id(now));
-        self.removed.extend(before.difference(now));
-        let over = self.removed.len().saturating_sub(REMOVED_LIMIT);
-        self.removed.drain(..over);
+    pub fn apply_membership(&mut self, old_members: &BTreeSet<MemberId>, new_members: &BTreeSet<MemberId>) {
+        self.cluster_id.get_or_insert_with(|| derive_cluster_id(new_members));
+        self.removed.extend(old_members.difference(new_members));
+        let excess = self.removed.len().saturating_sub(MAX_REMOVED_MEMBERS);
+        self.removed.drain(..excess);
     }
 
     /// Makes `member` the only member, for disaster recovery. Any later history is lost, so the ledger skips the
     /// revisions that it may have used.
-    pub fn leave_to(&mut self, former: &BTreeSet<MemberId>, heir: MemberId, unix_ms: u64) {
-        self.apply_membership(former, &[heir].into());
+    pub fn reset_to_sole_member(&mut self, old_members: &BTreeSet<MemberId>, member: MemberId, unix_ms: u64) {
+        self.apply_membership(old_members, &[member].into());
         self.ledger.skip_lost_revisions(unix_ms);
     }
 
@@ -143,8 +144,8 @@ impl State {
     }
 
     /// Returns the cluster version. Features of a later version must not be sent, logged or stored yet.
-    pub fn level(&self) -> Level {
-        self.level
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.version
     }
 
     /// Returns the cluster ID, which is known once the first membership has been applied.
@@ -164,7 +165,7 @@ impl State {
 
 /// Computes the BLAKE3-256 hash of the sorted members, each encoded as a big-endian node ID (2 bytes) and incarnation
 /// (8 bytes).
-fn cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
+fn derive_cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 cluster id");
     for member in voters {
         hasher.update(&member.node.0.to_be_bytes());
@@ -176,7 +177,7 @@ fn cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::{Incarnation, NodeId, Term};
-    use image_cloud_base::protocol::election::Cause;
+    use image_cloud_base::protocol::election::ElectionCause;
     use image_cloud_base::protocol::status::Leadership;
 
     use super::*;
@@ -186,66 +187,69 @@ mod tests {
     }
 
     #[test]
-    fn the_first_membership_determines_the_cluster_id_for_good() {
-        let mut state = State::default();
+    fn cluster_id_is_fixed_by_first_membership() {
+        let mut state = ReplicatedState::default();
         assert_eq!(state.cluster_id(), None);
         let first = BTreeSet::from([member(1, 7), member(2, 8)]);
         state.apply_membership(&BTreeSet::new(), &first);
-        let name = state.cluster_id();
-        assert!(name.is_some());
+        let original_id = state.cluster_id();
+        assert!(original_id.is_some());
         state.apply_membership(&first, &BTreeSet::from([member(1, 7)]));
-        assert_eq!(state.cluster_id(), name);
+        assert_eq!(state.cluster_id(), original_id);
         assert_eq!(state.removed().collect::<Vec<_>>(), [member(2, 8)]);
 
-        let mut reset = State::default();
-        reset.apply_membership(&BTreeSet::new(), &BTreeSet::from([member(1, 7), member(2, 9)]));
-        assert_ne!(reset.cluster_id(), name, "members with other incarnations form another cluster");
+        let mut other = ReplicatedState::default();
+        other.apply_membership(&BTreeSet::new(), &BTreeSet::from([member(1, 7), member(2, 9)]));
+        assert_ne!(other.cluster_id(), original_id, "members with other incarnations form another cluster");
     }
 
     /// The oldest entries are evicted first.
     #[test]
-    fn removed_members_are_remembered_up_to_a_limit() {
-        let mut state = State::default();
-        let one = |incarnation| BTreeSet::from([member(1, incarnation)]);
-        let incarnations = REMOVED_LIMIT as u64 + 10;
-        (0..incarnations).for_each(|incarnation| state.apply_membership(&one(incarnation), &one(incarnation + 1)));
-        assert_eq!(state.removed().count(), REMOVED_LIMIT);
+    fn removed_members_list_is_bounded() {
+        let mut state = ReplicatedState::default();
+        let sole_member = |incarnation| BTreeSet::from([member(1, incarnation)]);
+        let incarnations = MAX_REMOVED_MEMBERS as u64 + 10;
+        (0..incarnations)
+            .for_each(|incarnation| state.apply_membership(&sole_member(incarnation), &sole_member(incarnation + 1)));
+        assert_eq!(state.removed().count(), MAX_REMOVED_MEMBERS);
         assert_eq!(state.removed().last(), Some(member(1, incarnations - 1)));
     }
 
     #[test]
-    fn a_snapshot_from_before_the_ledger_had_letters_is_read() {
-        let mut state = State::default();
+    fn pre_inbox_snapshot_is_decoded() {
+        let mut state = ReplicatedState::default();
         state.apply_membership(&BTreeSet::from([member(2, 8)]), &BTreeSet::from([member(1, 7)]));
-        let today = codec::encode_snapshot(&state).unwrap();
-        assert_eq!(State::from_snapshot(&today).unwrap(), state);
-        let State { cluster_id, elections, ledger, removed, .. } = &state;
-        let before = codec::encode_snapshot(&(cluster_id, elections, ledger, removed)).unwrap();
-        assert!(before.len() < today.len());
-        assert_eq!(State::from_snapshot(&before).unwrap(), state);
-        assert!(State::from_snapshot(&today[..today.len() - 1]).is_err());
+        let current = codec::encode_snapshot(&state).unwrap();
+        assert_eq!(ReplicatedState::from_snapshot(&current).unwrap(), state);
+        let ReplicatedState { cluster_id, elections, ledger, removed, .. } = &state;
+        let legacy = codec::encode_snapshot(&(cluster_id, elections, ledger, removed)).unwrap();
+        assert!(legacy.len() < current.len());
+        assert_eq!(ReplicatedState::from_snapshot(&legacy).unwrap(), state);
+        assert!(ReplicatedState::from_snapshot(&current[..current.len() - 1]).is_err());
     }
 
     /// The cluster version never decreases and survives a snapshot round trip.
     #[test]
-    fn a_snapshot_has_the_form_of_the_clusters_level() {
-        let mut state = State::default();
-        let raise = |state: &mut State, level| state.apply(1, Command::Level(Level(level)), &mut Vec::new());
-        raise(&mut state, 8);
-        raise(&mut state, 7);
-        assert_eq!(state.level(), Level(8));
-        let later = [NAMES_LEVEL, 99, 0, 0];
-        assert!(State::from_snapshot(&later).unwrap_err().to_string().contains("level 99"));
+    fn snapshot_format_follows_cluster_version() {
+        let mut state = ReplicatedState::default();
+        let set_version = |state: &mut ReplicatedState, version| {
+            state.apply(1, Command::Level(ClusterVersion(version)), &mut Vec::new())
+        };
+        set_version(&mut state, 8);
+        set_version(&mut state, 7);
+        assert_eq!(state.cluster_version(), ClusterVersion(8));
+        let newer_snapshot = [VERSIONED_SNAPSHOT_TAG, 99, 0, 0];
+        assert!(ReplicatedState::from_snapshot(&newer_snapshot).unwrap_err().to_string().contains("level 99"));
         let snapshot = codec::encode_snapshot(&state).unwrap();
-        assert_eq!(State::from_snapshot(&snapshot).unwrap(), state);
-        assert_eq!(snapshot[..2], [NAMES_LEVEL, 8]);
-        raise(&mut state, 9);
-        assert_eq!(State::from_snapshot(&codec::encode_snapshot(&state).unwrap()).unwrap(), state);
+        assert_eq!(ReplicatedState::from_snapshot(&snapshot).unwrap(), state);
+        assert_eq!(snapshot[..2], [VERSIONED_SNAPSHOT_TAG, 8]);
+        set_version(&mut state, 9);
+        assert_eq!(ReplicatedState::from_snapshot(&codec::encode_snapshot(&state).unwrap()).unwrap(), state);
     }
 
     #[test]
-    fn only_the_last_elections_are_kept() {
-        let mut state = State::default();
+    fn election_history_is_bounded() {
+        let mut state = ReplicatedState::default();
         for term in 0..100 {
             let coordinator = Leadership { term: Term(term), node: NodeId(1) };
             state.apply(
@@ -254,7 +258,7 @@ mod tests {
                     coordinator,
                     vacancy: None,
                     caller: None,
-                    cause: Cause::FirstStart,
+                    cause: ElectionCause::FirstStart,
                     standings: Vec::new(),
                     campaign: None,
                     votes: Vec::new(),

@@ -10,42 +10,42 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::frame::Lane;
-use image_cloud_base::protocol::ledger::{KvOperation, Write};
-use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::protocol::frame::RaftLane;
+use image_cloud_base::protocol::ledger::{KvOperation, WriteCommand};
+use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use crate::raft::log_store::{LogStore, SEGMENT_BYTES};
-use crate::raft::messages::{Append, Envelope, Request, Response};
-use crate::raft::snapshot::FileSnapshots;
-use crate::raft::state::State;
-use crate::raft::state_machine::Machine;
-use crate::raft::types::{Command, Tokio, Types, Vote};
-use crate::raft::{CampaignError, HashError, ProposeError, RaftNode, RaftSettings, RaftTransport, TransportError};
+use crate::raft::messages::{AppendRequest, Envelope, Request, Response};
+use crate::raft::snapshot::FileSnapshotStore;
+use crate::raft::state::ReplicatedState;
+use crate::raft::state_machine::StateMachine;
+use crate::raft::types::{Command, Tokio, TypeConfig, Vote};
+use crate::raft::{CampaignError, HashError, ProposeError, RaftConfig, RaftNode, RaftTransport, TransportError};
 
-fn open(directory: &Path) -> io::Result<LogStore> {
+fn open_log(directory: &Path) -> io::Result<LogStore> {
     LogStore::open(directory, &directory.join("begun"), SEGMENT_BYTES)
 }
 
-struct Stores;
+struct TestStoreBuilder;
 
-impl StoreBuilder<Types<Tokio>, LogStore, Machine, tempfile::TempDir> for Stores {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<Types<Tokio>>> {
+impl StoreBuilder<TypeConfig<Tokio>, LogStore, StateMachine, tempfile::TempDir> for TestStoreBuilder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig<Tokio>>> {
         let directory = tempfile::tempdir().unwrap();
-        let log = open(directory.path()).unwrap();
+        let log = open_log(directory.path()).unwrap();
         let snapshots = directory.path().join("snapshots");
         std::fs::create_dir(&snapshots).unwrap();
-        let machine = Machine::load(Arc::new(FileSnapshots::open(&snapshots).unwrap())).unwrap();
+        let machine = StateMachine::load(Arc::new(FileSnapshotStore::open(&snapshots).unwrap())).unwrap();
         Ok((directory, log, machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_stores_pass_the_conformance_suite_of_the_library() {
-    Suite::test_all(Stores).await.unwrap();
+async fn stores_pass_openraft_conformance_suite() {
+    Suite::test_all(TestStoreBuilder).await.unwrap();
 }
 
 /// A transport on which every peer is unreachable.
@@ -55,7 +55,7 @@ impl RaftTransport for NoPeers {
     fn call(
         &self,
         _: MemberId,
-        _: Lane,
+        _: RaftLane,
         _: Vec<u8>,
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
@@ -64,60 +64,60 @@ impl RaftTransport for NoPeers {
 }
 
 /// Bootstraps a single-node cluster.
-async fn begin(raft: &RaftNode, me: MemberId) {
-    let begun = raft.group().initialise([(me, Place::default())].into()).await;
+async fn bootstrap(raft: &RaftNode, local_id: MemberId) {
+    let result = raft.group().initialize([(local_id, MemberAddresses::default())].into()).await;
     // On a slow disk the call times out, but Raft still completes it.
-    assert!(matches!(begun, Ok(()) | Err(CampaignError::Hung(_))), "{begun:?}");
+    assert!(matches!(result, Ok(()) | Err(CampaignError::Hung(_))), "{result:?}");
 }
 
 /// Builds an empty append from `from` that claims `leader` is the leader of a very high term.
 fn forged_append(from: MemberId, leader: MemberId, to: MemberId) -> Vec<u8> {
     let vote = Vote::new_committed(1000, leader);
-    let append = Append { vote, previous: None, entries: Vec::new(), committed: None };
+    let append = AppendRequest { vote, previous: None, entries: Vec::new(), committed: None };
     codec::encode(&Envelope { from, to, request: Request::Append(append) }).unwrap()
 }
 
 /// A removed node still has its certificate and can claim any incarnation. It must not be able to depose the leader or
 /// truncate its log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_node_can_append_nothing_under_any_incarnation() {
+async fn removed_node_cannot_append_under_any_incarnation() {
     let root = tempfile::tempdir().unwrap();
-    let (me, two, place) = (MemberId::from(1), MemberId::from(2), Place::default());
-    let raft = RaftNode::open(RaftSettings::new(me, root.path().join("raft")), Arc::new(NoPeers)).await.unwrap();
-    begin(&raft, me).await;
-    let leads = async |wanted: fn(&Membership) -> bool| {
+    let (local_id, second, addresses) = (MemberId::from(1), MemberId::from(2), MemberAddresses::default());
+    let raft = RaftNode::open(RaftConfig::new(local_id, root.path().join("raft")), Arc::new(NoPeers)).await.unwrap();
+    bootstrap(&raft, local_id).await;
+    let wait_for_leader = async |predicate: fn(&Membership) -> bool| {
         let (mut views, mut memberships) = (raft.views(), raft.memberships());
-        let both = async {
+        let wait = async {
             views.wait_for(|view| view.leader == Some(NodeId(1))).await.unwrap();
-            memberships.wait_for(wanted).await.unwrap().clone()
+            memberships.wait_for(predicate).await.unwrap().clone()
         };
-        tokio::time::timeout(Duration::from_secs(10), both).await.expect("node 1 leads")
+        tokio::time::timeout(Duration::from_secs(10), wait).await.expect("node 1 leads")
     };
-    let membership = leads(|membership| membership.places.len() == 1).await;
+    let membership = wait_for_leader(|membership| membership.places.len() == 1).await;
     // The initial membership must be committed before it can be changed.
     raft.group().propose(Command::ProveLeadership).await.unwrap();
-    raft.group().take_in(&membership, two, place).await.unwrap();
-    let membership = leads(|membership| membership.places.len() == 2).await;
+    raft.group().add_learner(&membership, second, addresses).await.unwrap();
+    let membership = wait_for_leader(|membership| membership.places.len() == 2).await;
     let term = raft.views().borrow().term;
 
-    let refusal = async |caller: MemberId, request: Vec<u8>| {
-        let answer = raft.receive(caller, request).await;
-        match codec::decode::<Response>(&answer).unwrap() {
-            Response::Refused(why) => why,
+    let rejection_reason = async |caller: MemberId, request: Vec<u8>| {
+        let response = raft.receive(caller, request).await;
+        match codec::decode::<Response>(&response).unwrap() {
+            Response::Refused(reason) => reason,
             _ => panic!("it was carried out"),
         }
     };
     // Even a member cannot impersonate another one, either as the sender or as the leader.
-    let three = MemberId::from(3);
-    assert!(refusal(two, forged_append(three, three, me)).await.contains("its connection"));
-    assert!(refusal(two, forged_append(two, me, me)).await.contains("sends the vote of"));
+    let third = MemberId::from(3);
+    assert!(rejection_reason(second, forged_append(third, third, local_id)).await.contains("its connection"));
+    assert!(rejection_reason(second, forged_append(second, local_id, local_id)).await.contains("sends the vote of"));
 
-    raft.group().change_voters(&membership, None, &[two].into()).await.unwrap();
-    leads(|membership| membership.places.len() == 1).await;
-    for incarnation in [two, MemberId { incarnation: Incarnation(77), ..two }] {
+    raft.group().change_voters(&membership, None, &[second].into()).await.unwrap();
+    wait_for_leader(|membership| membership.places.len() == 1).await;
+    for removed in [second, MemberId { incarnation: Incarnation(77), ..second }] {
         assert!(
-            refusal(incarnation, forged_append(incarnation, incarnation, me)).await.contains("was removed"),
-            "{incarnation}"
+            rejection_reason(removed, forged_append(removed, removed, local_id)).await.contains("was removed"),
+            "{removed}"
         );
     }
     assert_eq!(raft.views().borrow().term, term);
@@ -127,21 +127,21 @@ async fn a_removed_node_can_append_nothing_under_any_incarnation() {
 /// A full deduplication table is drained only by time, and keys must still expire on schedule. Ledger time must
 /// therefore advance however often a client retries a rejected write.
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_expire_while_every_write_is_refused() {
+async fn keys_expire_while_all_writes_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let me = MemberId::from(1);
-    let settings = RaftSettings { answers_bytes: 300, ..RaftSettings::new(me, directory.path().join("raft")) };
-    let raft = RaftNode::open(settings, Arc::new(NoPeers)).await.unwrap();
-    begin(&raft, me).await;
+    let local_id = MemberId::from(1);
+    let config = RaftConfig { answers_bytes: 300, ..RaftConfig::new(local_id, directory.path().join("raft")) };
+    let raft = RaftNode::open(config, Arc::new(NoPeers)).await.unwrap();
+    bootstrap(&raft, local_id).await;
     let mut views = raft.views();
     views.wait_for(|view| view.leader == Some(NodeId(1))).await.unwrap();
-    let put = async |number: u8| {
+    let put = async |id: u8| {
         let value = Bytes::from_static(b"v");
-        let put = KvOperation::Put { key: Bytes::from(vec![number]), value, expires_in_ms: Some(3_000) };
-        raft.write(Write::kv(RequestId([number; 16]), vec![put])).await
+        let operation = KvOperation::Put { key: Bytes::from(vec![id]), value, expires_in_ms: Some(3_000) };
+        raft.write(WriteCommand::kv(RequestId([id; 16]), vec![operation])).await
     };
-    let mut numbers = 0..u8::MAX;
-    while put(numbers.next().unwrap()).await.is_ok() {}
+    let mut ids = 0..u8::MAX;
+    while put(ids.next().unwrap()).await.is_ok() {}
     assert!(raft.read(|ledger| ledger.get(&[0]).is_some()).1);
 
     let deadline = time::now() + Duration::from_secs(20);
@@ -155,15 +155,15 @@ async fn keys_expire_while_every_write_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_hash_is_refused_while_one_is_computed() {
+async fn concurrent_state_hash_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftSettings::new(MemberId::from(1), directory.path().join("raft"));
-    let raft = RaftNode::open(settings, Arc::new(NoPeers)).await.unwrap();
+    let config = RaftConfig::new(MemberId::from(1), directory.path().join("raft"));
+    let raft = RaftNode::open(config, Arc::new(NoPeers)).await.unwrap();
     {
-        let _somebody = raft.hashing.lock();
+        let _guard = raft.hash_lock.lock();
         assert!(matches!(raft.state_hash(), Err(HashError::Busy)));
     }
-    let empty = codec::encode(&State::default()).unwrap();
-    assert_eq!(raft.state_hash().unwrap(), (0, *blake3::hash(&empty).as_bytes()));
+    let empty_state = codec::encode(&ReplicatedState::default()).unwrap();
+    assert_eq!(raft.state_hash().unwrap(), (0, *blake3::hash(&empty_state).as_bytes()));
     raft.shutdown().await;
 }

@@ -7,11 +7,11 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{Answer, Stamp, Write};
-use image_cloud_base::protocol::membership::Place;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::ledger::{CommandResult, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::user::UnixMillis;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
@@ -26,15 +26,15 @@ pub enum Command {
     /// A batch of writes with the leader's timestamps. An empty batch only advances the ledger time.
     Ledger {
         /// Ledger time when the leader created the entry.
-        stamp: Stamp,
+        stamp: LedgerTime,
         /// Wall-clock time at that point, according to a quorum.
-        date: Date,
+        date: UnixMillis,
         /// The writes, in apply order. Reference-counted because each follower's replication task and the state machine
         /// clone the entry.
-        writes: Arc<[Write]>,
+        writes: Arc<[WriteCommand]>,
     },
     /// Raises the cluster version. Every member's binary supports the new version.
-    Level(Level),
+    Level(ClusterVersion),
 }
 
 impl fmt::Display for Command {
@@ -52,27 +52,28 @@ impl fmt::Display for Command {
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+#[serde(rename = "Outcome")]
+pub enum CommandOutcome {
     /// The entry was applied and has no result. Also used for entries without a command.
     Recorded,
     /// The results of the writes, in order.
-    Answered(Vec<Answer>),
+    Answered(Vec<CommandResult>),
 }
 
 /// The openraft type configuration. Each term has at most one leader
 /// ([`leader_id_std`](openraft::impls::leader_id_std)). The node ID is a [`MemberId`], so a node with a wiped disk is a
-/// different voter. The node data is the member's [`Place`], which replicates addresses to every member.
-pub struct Types<R>(PhantomData<fn() -> R>);
+/// different voter. The node data is the member's [`MemberAddresses`], which replicates addresses to every member.
+pub struct TypeConfig<R>(PhantomData<fn() -> R>);
 
-impl<R: AsyncRuntime> RaftTypeConfig for Types<R> {
+impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
     type D = Command;
-    type R = Outcome;
+    type R = CommandOutcome;
     type NodeId = MemberId;
-    type Node = Place;
+    type Node = MemberAddresses;
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Command, MemberId, Place>;
+    type Payload = EntryPayload<Command, MemberId, MemberAddresses>;
     type Entry = openraft::impls::Entry<CommittedTerm, Self::Payload>;
     type AsyncRuntime = R;
     type Responder<T>
@@ -97,16 +98,16 @@ pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
 pub type LogId = openraft::LogId<CommittedTerm>;
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// The content of a log entry: a command, a membership, or nothing.
-pub type Payload = EntryPayload<Command, MemberId, Place>;
+pub type Payload = EntryPayload<Command, MemberId, MemberAddresses>;
 pub type Entry = openraft::impls::Entry<CommittedTerm, Payload>;
 /// A membership and the ID of the entry that introduced it.
-pub type StoredMembership = openraft::StoredMembership<CommittedTerm, MemberId, Place>;
+pub type StoredMembership = openraft::StoredMembership<CommittedTerm, MemberId, MemberAddresses>;
 /// The last entry and the last membership that a snapshot covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedTerm, MemberId, Place>;
-pub type Snapshot = openraft::Snapshot<CommittedTerm, MemberId, Place, Vec<u8>>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedTerm, MemberId, MemberAddresses>;
+pub type Snapshot = openraft::Snapshot<CommittedTerm, MemberId, MemberAddresses, Vec<u8>>;
 
 /// Converts the ID of a log's last entry (`None` for an empty log) into the position that elections compare.
-pub fn position(id: Option<LogId>) -> LogPosition {
+pub fn log_position(id: Option<LogId>) -> LogPosition {
     id.map_or(LogPosition::default(), |id| LogPosition {
         term: Term(id.committed_leader_id().term),
         length: id.index() + 1,
@@ -114,34 +115,34 @@ pub fn position(id: Option<LogId>) -> LogPosition {
 }
 
 // openraft requires these traits. Deriving them would add the same bounds to `R`.
-impl<R> Clone for Types<R> {
+impl<R> Clone for TypeConfig<R> {
     fn clone(&self) -> Self {
         *self
     }
 }
-impl<R> Copy for Types<R> {}
-impl<R> Default for Types<R> {
+impl<R> Copy for TypeConfig<R> {}
+impl<R> Default for TypeConfig<R> {
     fn default() -> Self {
-        Types(PhantomData)
+        TypeConfig(PhantomData)
     }
 }
-impl<R> fmt::Debug for Types<R> {
+impl<R> fmt::Debug for TypeConfig<R> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("Types")
     }
 }
-impl<R> PartialEq for Types<R> {
+impl<R> PartialEq for TypeConfig<R> {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
-impl<R> Eq for Types<R> {}
-impl<R> PartialOrd for Types<R> {
+impl<R> Eq for TypeConfig<R> {}
+impl<R> PartialOrd for TypeConfig<R> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
-impl<R> Ord for Types<R> {
+impl<R> Ord for TypeConfig<R> {
     fn cmp(&self, _: &Self) -> Ordering {
         Ordering::Equal
     }

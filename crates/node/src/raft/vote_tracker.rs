@@ -7,13 +7,13 @@ use parking_lot::Mutex;
 
 /// The votes for this node in the latest term in which it received any.
 #[derive(Debug, Default)]
-pub(crate) struct Ballot {
+pub(crate) struct VoteTracker {
     votes: Mutex<(Term, BTreeSet<NodeId>)>,
 }
 
-impl Ballot {
+impl VoteTracker {
     /// Records that `voter` voted for this node in `term`, discarding the votes of earlier terms.
-    pub fn granted(&self, term: Term, voter: NodeId) {
+    pub fn record_vote(&self, term: Term, voter: NodeId) {
         let mut votes = self.votes.lock();
         if votes.0 < term {
             *votes = (term, BTreeSet::new());
@@ -24,7 +24,7 @@ impl Ballot {
     }
 
     /// Returns the nodes that voted for this node in `term`. Empty unless `term` is the latest term with votes.
-    pub fn of(&self, term: Term) -> BTreeSet<NodeId> {
+    pub fn voters(&self, term: Term) -> BTreeSet<NodeId> {
         let votes = self.votes.lock();
         if votes.0 == term { votes.1.clone() } else { BTreeSet::new() }
     }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use image_cloud_base::protocol::backup::{self, Description, FormerMember};
+use image_cloud_base::protocol::backup::{self, BackupMember, BackupMetadata};
 use image_cloud_base::protocol::problem::Problem;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::ClusterKey;
@@ -14,33 +14,34 @@ use tokio::sync::mpsc::{Sender, channel};
 use super::node::Node;
 
 /// Maximum number of chunks buffered for a slow client.
-const QUEUED_PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// A backup as a stream of chunks. An error terminates the stream.
-pub type Backup = BoxStream<'static, io::Result<Bytes>>;
+pub type BackupStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// Starts a backup of all state committed before the call. The cluster keeps accepting commands, which are not
 /// included.
 ///
 /// # Errors
 /// Fails if the read barrier cannot reach a quorum.
-pub async fn make(node: &Node) -> Result<Backup, Problem> {
+pub async fn start_backup(node: &Node) -> Result<BackupStream, Problem> {
     let ledger = &node.ledger;
     ledger.read_barrier().await?;
     let replica = ledger.raft.replica();
     let cluster = replica.cluster_id().ok_or_else(|| ledger.no_cluster_id())?;
-    let members = replica.members.iter().map(|(member, place)| FormerMember { member: *member, place: place.clone() });
-    let description = Description {
+    let members =
+        replica.members.iter().map(|(member, addresses)| BackupMember { member: *member, place: addresses.clone() });
+    let description = BackupMetadata {
         cluster,
         position: replica.position,
         made_unix_ms: unix_millis(),
         keys: node.rights.tools.keys.ring().keys().map(ClusterKey::id).collect(),
         members: members.collect(),
-        amount: replica.ledger().amount(),
+        amount: replica.ledger().record_counts(),
     };
-    let (sender, receiver) = channel(QUEUED_PIECES);
+    let (sender, receiver) = channel(MAX_QUEUED_CHUNKS);
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = backup::write(&description, replica.state(), Pieces(&sender)) {
+        if let Err(error) = backup::write(&description, replica.state(), ChannelWriter(&sender)) {
             // Report the error, or the client would mistake a truncated backup for a complete one. Sending fails only
             // if the client has disconnected.
             let _ = sender.blocking_send(Err(error));
@@ -50,12 +51,12 @@ pub async fn make(node: &Node) -> Result<Backup, Problem> {
 }
 
 /// Sends each write as a chunk, blocking while the channel is full.
-struct Pieces<'a>(&'a Sender<io::Result<Bytes>>);
+struct ChannelWriter<'a>(&'a Sender<io::Result<Bytes>>);
 
-impl Write for Pieces<'_> {
+impl Write for ChannelWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let result = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
+        result.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -3,58 +3,59 @@
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::{Resources, WarningAbout};
-use image_cloud_base::time::local_date;
-use image_cloud_base::units::format::size;
+use image_cloud_base::protocol::status::{NodeResources, WarningKind};
+use image_cloud_base::time::format_local;
+use image_cloud_base::units::format::format_size;
 
-use crate::raft::reserved;
+use crate::raft::reserved_bytes;
 
 /// Ledger usage above which a warning is raised, as a percentage of its limit.
-const LEDGER_PERCENT: u64 = 80;
+const LEDGER_WARNING_PERCENT: u64 = 80;
 
 /// Bounds of the low disk space threshold, which is 5% of the disk size.
-const DISK_BYTES: u64 = 1 << 30;
-const MOST_DISK_BYTES: u64 = 10 << 30;
+const MIN_DISK_THRESHOLD_BYTES: u64 = 1 << 30;
+const MAX_DISK_THRESHOLD_BYTES: u64 = 10 << 30;
 
 /// How long before the certificate expires to warn.
-const CERTIFICATE_TIME: Duration = Duration::from_secs(60 * 24 * 3600);
+const CERTIFICATE_WARNING_WINDOW: Duration = Duration::from_secs(60 * 24 * 3600);
 
-/// Returns the current warnings. `renews_itself` indicates that the node renews its own certificate.
-pub fn warnings(
+/// Returns the current warnings. `auto_renews` indicates that the node renews its own certificate.
+pub fn health_warnings(
     node: NodeId,
-    has: &Resources,
+    resources: &NodeResources,
     now_ms: u64,
-    renews_itself: bool,
-) -> impl Iterator<Item = (WarningAbout, String)> + use<> {
-    let Resources { ledger_bytes, ledger_limit_bytes, disk_free_bytes, disk_bytes, certificate_ends_unix_ms } = *has;
-    let ledger = (ledger_bytes * 100 > ledger_limit_bytes * LEDGER_PERCENT).then(|| {
+    auto_renews: bool,
+) -> impl Iterator<Item = (WarningKind, String)> + use<> {
+    let NodeResources { ledger_bytes, ledger_limit_bytes, disk_free_bytes, disk_bytes, certificate_ends_unix_ms } =
+        *resources;
+    let ledger = (ledger_bytes * 100 > ledger_limit_bytes * LEDGER_WARNING_PERCENT).then(|| {
         let text = format!(
             "the ledger has taken {} % of its {}: delete keys that nobody needs (`client delete`), or raise limits.ledger_mib on all nodes",
             ledger_bytes * 100 / ledger_limit_bytes.max(1),
-            size(ledger_limit_bytes)
+            format_size(ledger_limit_bytes)
         );
-        (WarningAbout::Ledger, text)
+        (WarningKind::Ledger, text)
     });
-    let least = (disk_bytes / 20).clamp(DISK_BYTES, MOST_DISK_BYTES);
-    let disk = (disk_free_bytes < least && disk_bytes > 0).then(|| {
+    let threshold = (disk_bytes / 20).clamp(MIN_DISK_THRESHOLD_BYTES, MAX_DISK_THRESHOLD_BYTES);
+    let disk = (disk_free_bytes < threshold && disk_bytes > 0).then(|| {
         let text = format!(
             "{} are free on the disk with the data of node {node}: make room there, or delete keys; the last {} are for views and deletions \
              only, and other writes are refused then",
-            size(disk_free_bytes),
-            size(reserved(disk_bytes))
+            format_size(disk_free_bytes),
+            format_size(reserved_bytes(disk_bytes))
         );
-        (WarningAbout::Disk, text)
+        (WarningKind::Disk, text)
     });
-    let left = Duration::from_millis(certificate_ends_unix_ms.saturating_sub(now_ms));
+    let remaining = Duration::from_millis(certificate_ends_unix_ms.saturating_sub(now_ms));
     // A node that holds the CA key renews its certificate a month before expiry.
-    let ahead = if renews_itself { CERTIFICATE_TIME / 3 } else { CERTIFICATE_TIME };
-    let certificate = (left < ahead && certificate_ends_unix_ms > 0).then(|| {
+    let window = if auto_renews { CERTIFICATE_WARNING_WINDOW / 3 } else { CERTIFICATE_WARNING_WINDOW };
+    let certificate = (remaining < window && certificate_ends_unix_ms > 0).then(|| {
         let text = format!(
             "the certificate of node {node} ends on {}: make new ones with `cloud-node init --renew --out secrets` where ca.key is, and copy the bundle to \
              the node, which takes it without a restart",
-            local_date(certificate_ends_unix_ms)
+            format_local(certificate_ends_unix_ms)
         );
-        (WarningAbout::Certificate, text)
+        (WarningKind::Certificate, text)
     });
     [ledger, disk, certificate].into_iter().flatten()
 }
@@ -64,23 +65,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_comes_before_something_has_run_out() {
+    fn warns_before_resources_are_exhausted() {
         const DAY_MS: u64 = 24 * 3_600_000;
-        let healthy = Resources {
+        let healthy = NodeResources {
             ledger_bytes: 79,
             ledger_limit_bytes: 100,
             disk_free_bytes: 2 << 30,
             disk_bytes: 20 << 30,
             certificate_ends_unix_ms: 61 * DAY_MS,
         };
-        let about = |has: Resources, renews| -> Vec<WarningAbout> {
-            warnings(NodeId(1), &has, 0, renews).map(|(about, _)| about).collect()
+        let topics = |resources: NodeResources, auto_renews| -> Vec<WarningKind> {
+            health_warnings(NodeId(1), &resources, 0, auto_renews).map(|(topic, _)| topic).collect()
         };
-        assert_eq!(about(healthy, false), []);
-        assert_eq!(about(Resources { ledger_bytes: 81, ..healthy }, false), [WarningAbout::Ledger]);
-        assert_eq!(about(Resources { disk_free_bytes: 1 << 29, ..healthy }, false), [WarningAbout::Disk]);
-        assert_eq!(about(Resources { disk_bytes: 1 << 40, ..healthy }, false), [WarningAbout::Disk]);
-        let near = Resources { certificate_ends_unix_ms: 59 * DAY_MS, ..healthy };
-        assert_eq!((about(near, false), about(near, true)), (vec![WarningAbout::Certificate], vec![]));
+        assert_eq!(topics(healthy, false), []);
+        assert_eq!(topics(NodeResources { ledger_bytes: 81, ..healthy }, false), [WarningKind::Ledger]);
+        assert_eq!(topics(NodeResources { disk_free_bytes: 1 << 29, ..healthy }, false), [WarningKind::Disk]);
+        assert_eq!(topics(NodeResources { disk_bytes: 1 << 40, ..healthy }, false), [WarningKind::Disk]);
+        let expiring = NodeResources { certificate_ends_unix_ms: 59 * DAY_MS, ..healthy };
+        assert_eq!((topics(expiring, false), topics(expiring, true)), (vec![WarningKind::Certificate], vec![]));
     }
 }

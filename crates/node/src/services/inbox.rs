@@ -6,137 +6,146 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::UserId;
-use image_cloud_base::identity::{self, SealedFor};
-use image_cloud_base::protocol::blobs::KeptOffer;
+use image_cloud_base::identity::{self, SealContext};
+use image_cloud_base::protocol::blobs::OfferBlob;
 use image_cloud_base::protocol::inbox::{
-    LETTERS_LIMIT, Letter, LetterAction, LetterAnswer, LetterCommand, LetterRequest, LetterState, Letters, Matter,
-    NewLetter,
+    InboxAction, InboxCommand, InboxItem, InboxItemKind, InboxItemState, InboxPage, InboxRequest, InboxResponse,
+    MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
-use image_cloud_base::protocol::ledger::{Answer, Caller, Done, Request, Write};
+use image_cloud_base::protocol::ledger::{Caller, CommandOutput, CommandResult, LedgerRequest, WriteCommand};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::user::Date;
-use image_cloud_core::ledger::{Ledger, WrittenLetter};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_core::ledger::{InboxRecord, Ledger};
 
-use super::rights::{OpenedHeader, RightsDesk};
-use super::signer::Authenticated;
+use super::rights::{OpenedHeader, RightsService};
+use super::signer::AuthenticatedUser;
 
 /// Size of a key sealed for a recipient: encapsulated key, ciphertext and tag.
 const SEALED_KEY_BYTES: usize = 32 + 32 + 16;
 
-impl RightsDesk {
+impl RightsService {
     /// Creates or responds to an inbox item.
     ///
     /// # Errors
     /// Fails if the header belongs to another cluster or the ledger rejects the command.
-    pub async fn write_letter(&self, signer: Authenticated, asked: LetterRequest) -> Result<LetterAnswer, Problem> {
-        let Authenticated { user, signed, id } = signer;
-        let action = match asked {
-            LetterRequest::Request { header, views } => {
-                let opened = self.open_base64(&header)?;
-                let owner = opened.terms.owner;
-                LetterAction::Write(self.new_letter(opened, owner, Matter::Request { views }).await?)
+    pub async fn submit_inbox_request(
+        &self,
+        signer: AuthenticatedUser,
+        inbox_request: InboxRequest,
+    ) -> Result<InboxResponse, Problem> {
+        let AuthenticatedUser { user, signed, id } = signer;
+        let action = match inbox_request {
+            InboxRequest::Request { header, views } => {
+                let image_header = self.open_base64_header(&header)?;
+                let owner = image_header.terms.owner;
+                InboxAction::Write(self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?)
             }
-            LetterRequest::Offer { header, to, bytes, hash, kept } => {
-                let opened = self.open_base64(&header)?;
-                if opened.terms.owner != user {
+            InboxRequest::Offer { header, to, bytes, hash, kept } => {
+                let image_header = self.open_base64_header(&header)?;
+                if image_header.terms.owner != user {
                     return Err(Problem::new(ProblemCode::Denied, "only the owner of a picture offers it"));
                 }
-                let letter = self.new_letter(opened, to, Matter::Offer { bytes, hash }).await?;
+                let item = self.new_inbox_item(image_header, to, InboxItemKind::Offer { bytes, hash }).await?;
                 match kept {
-                    None => LetterAction::Write(letter),
+                    None => InboxAction::Write(item),
                     Some(kept) => {
                         check_key(&kept)?;
-                        self.kept.check(kept.file).await?;
-                        LetterAction::OfferKept { letter, kept, most_bytes: self.kept.most_user_bytes }
+                        self.kept.check_exists(kept.file).await?;
+                        InboxAction::OfferKept { letter: item, kept, most_bytes: self.kept.most_user_bytes }
                     }
                 }
             }
-            LetterRequest::Approve { number, views } => LetterAction::Approve { number, views },
-            LetterRequest::Close { number } => LetterAction::Close { number },
-            LetterRequest::Fetched { number } => LetterAction::Fetched { number },
-            LetterRequest::Appear(presence) => LetterAction::Appear(presence),
+            InboxRequest::Approve { number, views } => InboxAction::Approve { number, views },
+            InboxRequest::Close { number } => InboxAction::Close { number },
+            InboxRequest::Fetched { number } => InboxAction::Fetched { number },
+            InboxRequest::Appear(presence) => InboxAction::Appear(presence),
         };
-        let command = LetterCommand { node: self.ledger.shared.node(), signed, action };
-        let request = Request::Letter(Box::new(command));
-        let written = self.write(Write { caller: Caller::User(user), id, request }).await?;
-        let Answer { commit, outcome: Ok(Done::Letter(done)), .. } = written.answer else {
+        let command = InboxCommand { node: self.ledger.shared.node(), signed, action };
+        let request = LedgerRequest::Letter(Box::new(command));
+        let response = self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
+        let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
             return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
         };
-        let (number, state) = done.letter.unzip();
-        Ok(LetterAnswer { commit, number, state })
+        let (number, state) = outcome.letter.unzip();
+        Ok(InboxResponse { commit, number, state })
     }
 
-    pub(super) fn open_base64(&self, header: &str) -> Result<OpenedHeader, Problem> {
+    pub(super) fn open_base64_header(&self, header: &str) -> Result<OpenedHeader, Problem> {
         let header = BASE64_STANDARD.decode(header).map_err(|error| {
             Problem::new(ProblemCode::BadRequest, format!("the header of the image is not base64: {error}"))
         })?;
-        self.open(&header)
+        self.open_header(&header)
     }
 
     /// Builds an inbox item for a registered user, with the image name encrypted for that user.
-    async fn new_letter(
+    async fn new_inbox_item(
         &self,
         OpenedHeader { image, terms, wrap }: OpenedHeader,
         to: UserId,
-        matter: Matter,
-    ) -> Result<NewLetter, Problem> {
+        kind: InboxItemKind,
+    ) -> Result<NewInboxItem, Problem> {
         if self.user(to).is_none() {
-            self.wait_for_latest().await?;
+            self.read_barrier().await?;
         }
-        let reader =
+        let recipient =
             self.user(to).ok_or_else(|| Problem::new(ProblemCode::NotFound, format!("there is no user {to}")))?;
-        let cluster = self.cluster()?;
-        let purpose = SealedFor::Letter { cluster, image, user: to };
-        let name = identity::seal(wrap.name.as_bytes(), &reader.keys.agreement, &purpose);
+        let cluster = self.cluster_id()?;
+        let purpose = SealContext::Letter { cluster, image, user: to };
+        let name = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose);
         let name = name
             .ok_or_else(|| Problem::new(ProblemCode::Conflict, "nothing can be encrypted to the key of that user"))?;
-        Ok(NewLetter { to, image, terms, name, matter })
+        Ok(NewInboxItem { to, image, terms, name, matter: kind })
     }
 
     /// Returns up to `limit` of the signer's inbox items with a number greater than `after`.
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn letters(&self, signer: Authenticated, after: u64, limit: usize) -> Result<Letters, Problem> {
-        self.wait_for_latest().await?;
+    pub async fn list_inbox(&self, signer: AuthenticatedUser, after: u64, limit: usize) -> Result<InboxPage, Problem> {
+        self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
-        let (user, date) = (signer.user, self.ledger.raft.date());
-        let mut found = ledger.letters().behind(user, after);
-        let page = found.by_ref().take(limit.clamp(1, LETTERS_LIMIT));
-        let letters = page.filter_map(|(number, written)| seen_by(user, &ledger, date, (number, written))).collect();
-        Ok(Letters { commit, letters, more: found.next().is_some() })
+        let (user, now) = (signer.user, self.ledger.raft.cluster_time());
+        let mut records = ledger.inbox().list_after(user, after);
+        let page = records.by_ref().take(limit.clamp(1, MAX_INBOX_PAGE_SIZE));
+        let items = page.filter_map(|(number, record)| to_inbox_item(user, &ledger, now, (number, record))).collect();
+        Ok(InboxPage { commit, letters: items, more: records.next().is_some() })
     }
 }
 
 /// Rejects a malformed key, which the ledger would otherwise retain for a month.
-fn check_key(kept: &KeptOffer) -> Result<(), Problem> {
-    let is_key = BASE64_STANDARD.decode(&kept.key).is_ok_and(|key| key.len() == SEALED_KEY_BYTES);
+fn check_key(blob: &OfferBlob) -> Result<(), Problem> {
+    let is_valid = BASE64_STANDARD.decode(&blob.key).is_ok_and(|key| key.len() == SEALED_KEY_BYTES);
     let detail = "kept.key: a key of 32 bytes, encrypted to the reader, is expected in base64";
-    if is_key { Ok(()) } else { Err(Problem::new(ProblemCode::BadRequest, detail)) }
+    if is_valid { Ok(()) } else { Err(Problem::new(ProblemCode::BadRequest, detail)) }
 }
 
 /// Converts a record to the item that `user`, its sender or recipient, is allowed to see.
-fn seen_by(user: UserId, ledger: &Ledger, date: Date, (number, written): (u64, &WrittenLetter)) -> Option<Letter> {
-    let NewLetter { to, image, terms, name, matter } = &written.letter;
-    let is_offer = matches!(matter, Matter::Offer { .. });
+fn to_inbox_item(
+    user: UserId,
+    ledger: &Ledger,
+    now: UnixMillis,
+    (number, record): (u64, &InboxRecord),
+) -> Option<InboxItem> {
+    let NewInboxItem { to, image, terms, name, matter } = &record.letter;
+    let is_offer = matches!(matter, InboxItemKind::Offer { .. });
     // Possessing an image must not reveal its owner, so a requester sees the owner only after approval.
-    let knows_owner = is_offer || user == *to || matches!(written.state, LetterState::Approved { .. });
-    let left = match ledger.image(*image) {
+    let can_see_owner = is_offer || user == *to || matches!(record.state, InboxItemState::Approved { .. });
+    let views_left = match ledger.image(*image) {
         Some(record) => record.rights.get(to).map_or(0, |right| right.left),
         None => terms.rights.get(to).copied().unwrap_or_default(),
     };
-    Some(Letter {
+    Some(InboxItem {
         number,
-        from: ledger.user(written.from)?,
-        to: if knows_owner { ledger.user(*to) } else { None },
+        from: ledger.user(record.from)?,
+        to: if can_see_owner { ledger.user(*to) } else { None },
         image: *image,
-        at: written.at,
-        until: written.until(),
+        at: record.at,
+        until: record.expires_at(),
         matter: *matter,
-        state: written.state,
+        state: record.state,
         name: BASE64_STANDARD.encode(name),
-        left: is_offer.then_some(left),
-        presence: is_offer.then(|| ledger.letters().presence(written.from, date).cloned()).flatten(),
-        kept: ledger.letters().kept().offer(number).cloned(),
+        left: is_offer.then_some(views_left),
+        presence: is_offer.then(|| ledger.inbox().presence(record.from, now).cloned()).flatten(),
+        kept: ledger.inbox().offer_blobs().offer(number).cloned(),
     })
 }

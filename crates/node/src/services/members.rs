@@ -36,7 +36,7 @@
 //!    incarnations, which can never rejoin.
 //!
 //! While node 2 has two incarnations, "node 2" refers to the voter, or to the incoming voter during joint consensus
-//! (`Membership::member_named`).
+//! (`Membership::resolve_member`).
 //!
 //! # Security
 //!
@@ -57,37 +57,40 @@ use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::frame;
 use image_cloud_base::protocol::membership::{
-    Change, ChangeRequest, Changed, Introduction, MemberRole, MemberStatus, Members, Place, warning_of_size,
+    MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
+    MembershipChangeResponse, NodeInfo, cluster_size_warning,
 };
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::status::Upgraded;
+use image_cloud_base::protocol::status::UpgradeResponse;
 use image_cloud_base::time;
 use image_cloud_core::election;
-use image_cloud_core::membership::{self, ChangeRefused, Membership, Plan, Situation, ValidRequest};
+use image_cloud_core::membership::{
+    self, ChangePlan, ChangeRejectedError, Membership, MembershipContext, ValidatedChange,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::ledger::LedgerAccess;
+use super::ledger::LedgerService;
 use crate::actor::node_core::CoreInput;
-use crate::actor::{HeardAsked, NodeActor};
+use crate::actor::{GetLastContact, NodeActor};
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
 use crate::transport::framing::WireError;
-use crate::transport::{CONNECT_TIMEOUT, DialError, Links};
-use crate::upgrade::{NotRaised, raise_level};
+use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
+use crate::upgrade::{UpgradeError, raise_cluster_version};
 
 /// Timeout for a departing leader's leadership transfer, which usually takes a few milliseconds.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(1);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of successive leaders to which a change is forwarded.
-const ATTEMPTS_AT_LEADERS: usize = 3;
+const MAX_FORWARD_ATTEMPTS: usize = 3;
 
 /// Timeout for a forwarded change, in addition to the learner's catch-up time.
-const FORWARDED_CHANGE_LIMIT: Duration = Duration::from_secs(10);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a departing leader abstains from leadership after the transfer, so that its successor can complete the
 /// change.
-const ABSTENTION: Duration = Duration::from_secs(5);
+const ABSTAIN_WINDOW: Duration = Duration::from_secs(5);
 
 /// Lists and changes the cluster membership. Clones share the same state.
 #[derive(Clone)]
@@ -95,9 +98,9 @@ pub struct MembershipService {
     /// The node actor, which tracks each member's last heartbeat.
     pub node: Addr<NodeActor>,
     /// Access to Raft and the current leader.
-    pub ledger: LedgerAccess,
+    pub ledger: LedgerService,
     /// Connections to the leader and to joining nodes.
-    pub links: Links,
+    pub links: PeerPool,
     /// Serializes membership changes.
     pub changing: Arc<Mutex<()>>,
 }
@@ -107,36 +110,36 @@ impl MembershipService {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn list(&self) -> Result<Members, Problem> {
+    pub async fn list(&self) -> Result<MemberList, Problem> {
         let raft = &self.ledger.raft;
-        let (silences, membership) = (self.silences().await?, raft.memberships().borrow().clone());
-        let me = self.ledger.shared.member;
-        let (leads, entries) = {
+        let (ages, membership) = (self.heartbeat_ages().await?, raft.memberships().borrow().clone());
+        let local_member = self.ledger.shared.member;
+        let (is_leader, entries) = {
             let view = raft.views().borrow().clone();
-            (view.leader == Some(me.node), view.last_log.length)
+            (view.leader == Some(local_member.node), view.last_log.length)
         };
-        let status = |(member, place): (&MemberId, &Place)| MemberStatus {
+        let status = |(member, addresses): (&MemberId, &MemberAddresses)| MemberStatus {
             node: member.node,
             incarnation: member.incarnation,
             role: membership.role(*member).unwrap_or(MemberRole::Learner),
-            address: place.http.to_string(),
-            peer_address: place.peer.to_string(),
-            since_unix_ms: place.since_unix_ms,
-            last_seen_ms: silences.get(member).map(|silence| silence.as_millis() as u64),
-            entries: if *member == me {
-                leads.then_some(entries)
+            address: addresses.http.to_string(),
+            peer_address: addresses.peer.to_string(),
+            since_unix_ms: addresses.since_unix_ms,
+            last_seen_ms: ages.get(member).map(|age| age.as_millis() as u64),
+            entries: if *member == local_member {
+                is_leader.then_some(entries)
             } else {
-                raft.group().progress(*member).map(|(has, _)| has)
+                raft.group().progress(*member).map(|(matched, _)| matched)
             },
         };
-        Ok(Members {
-            node: me.node,
-            leads,
+        Ok(MemberList {
+            node: local_member.node,
+            leads: is_leader,
             commit: membership.log_length,
             entries,
             is_changing: membership.is_changing(),
             members: membership.places.iter().map(status).collect(),
-            warnings: warning_of_size(membership.next_voters.len()).into_iter().collect(),
+            warnings: cluster_size_warning(membership.next_voters.len()).into_iter().collect(),
         })
     }
 
@@ -145,138 +148,160 @@ impl MembershipService {
     ///
     /// # Errors
     /// Fails if the change is rejected or its outcome is unknown.
-    pub async fn change(&self, request: ChangeRequest) -> Result<Changed, Problem> {
-        let mut outcome = self.clone().change_here(request.clone()).await;
+    pub async fn change(&self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, Problem> {
+        let mut outcome = self.clone().change_as_leader(request.clone()).await;
         // A departing node stops before it could relay the leader's response, so it redirects the client instead.
-        let attempts = if request.node == self.ledger.shared.node() { 0 } else { ATTEMPTS_AT_LEADERS };
+        let attempts = if request.node == self.ledger.shared.node() { 0 } else { MAX_FORWARD_ATTEMPTS };
         for _ in 0..attempts {
             let Some(node) = outcome.as_ref().err().and_then(|problem| problem.leader_id) else { break };
             outcome = match node == self.ledger.shared.node() {
-                true => self.clone().change_here(request.clone()).await,
-                false => self.change_at(node, &request).await,
+                true => self.clone().change_as_leader(request.clone()).await,
+                false => self.forward_change(node, &request).await,
             };
         }
         outcome
     }
 
-    async fn change_at(&self, leader: NodeId, request: &ChangeRequest) -> Result<Changed, Problem> {
-        let unknown = |why: String| {
-            let text = format!(
-                "node {leader} leads, and it is not known what came of the change there ({why}): see `client members`"
+    async fn forward_change(
+        &self,
+        leader: NodeId,
+        request: &MembershipChangeRequest,
+    ) -> Result<MembershipChangeResponse, Problem> {
+        let outcome_unknown = |reason: String| {
+            let detail = format!(
+                "node {leader} leads, and it is not known what came of the change there ({reason}): see `client members`"
             );
-            Problem::new(ProblemCode::OutcomeUnknown, text)
+            Problem::new(ProblemCode::OutcomeUnknown, detail)
         };
-        let limit = request.wait() + FORWARDED_CHANGE_LIMIT;
-        let request = serde_json::to_vec(request).map_err(|error| unknown(error.to_string()))?;
-        let answer = self.links.change(leader, request, limit).await.map_err(|error| unknown(error.to_string()))?;
-        let answer: Result<Changed, NotChanged> =
-            serde_json::from_slice(&answer).map_err(|error| unknown(error.to_string()))?;
-        answer.map_err(Problem::from)
+        let timeout = request.catch_up_timeout() + FORWARD_TIMEOUT;
+        let request = serde_json::to_vec(request).map_err(|error| outcome_unknown(error.to_string()))?;
+        let response = self
+            .links
+            .forward_membership_change(leader, request, timeout)
+            .await
+            .map_err(|error| outcome_unknown(error.to_string()))?;
+        let response: Result<MembershipChangeResponse, MembershipChangeError> =
+            serde_json::from_slice(&response).map_err(|error| outcome_unknown(error.to_string()))?;
+        response.map_err(Problem::from)
     }
 
     /// Handles a change forwarded by a peer. The request and response are JSON.
-    pub async fn change_for_peer(self, request: &[u8]) -> Vec<u8> {
+    pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
         let outcome = match serde_json::from_slice(request) {
-            Ok(request) => self.change_here(request).await,
+            Ok(request) => self.change_as_leader(request).await,
             Err(error) => Err(Problem::new(ProblemCode::BadRequest, error.to_string())),
         };
-        serde_json::to_vec(&outcome.map_err(NotChanged::from)).unwrap_or_default()
+        serde_json::to_vec(&outcome.map_err(MembershipChangeError::from)).unwrap_or_default()
     }
 
     /// Executes a change on the leader. It runs in its own task, so that a client disconnect cannot cancel it midway.
-    async fn change_here(self, request: ChangeRequest) -> Result<Changed, Problem> {
-        let request =
-            ValidRequest::of(&request).map_err(|wrong| Problem::new(ProblemCode::BadRequest, wrong.to_string()))?;
-        let lost = |error: tokio::task::JoinError| Problem::new(ProblemCode::Internal, error.to_string());
-        tokio::spawn(async move { self.perform(request).await }).await.unwrap_or_else(|error| Err(lost(error)))
+    async fn change_as_leader(self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, Problem> {
+        let request = ValidatedChange::from_request(&request)
+            .map_err(|error| Problem::new(ProblemCode::BadRequest, error.to_string()))?;
+        let join_error = |error: tokio::task::JoinError| Problem::new(ProblemCode::Internal, error.to_string());
+        tokio::spawn(async move { self.execute(request).await }).await.unwrap_or_else(|error| Err(join_error(error)))
     }
 
-    async fn perform(&self, request: ValidRequest) -> Result<Changed, Problem> {
+    async fn execute(&self, request: ValidatedChange) -> Result<MembershipChangeResponse, Problem> {
         // Only a leader with a quorum knows the current membership.
-        self.ledger.read_barrier_of_leader().await.map_err(|problem| self.without_majority().unwrap_or(problem))?;
-        let _one_at_a_time = self.begin()?;
-        let me = self.ledger.shared.node();
-        let done = match request {
-            ValidRequest::Remove { node } => self.remove(node).await?,
-            ValidRequest::Admit { change, node, place, wait } => self.admit(change, node, place, wait).await?,
+        self.ledger.leader_read_barrier().await.map_err(|problem| self.quorum_loss_error().unwrap_or(problem))?;
+        let _guard = self.try_lock()?;
+        let node_id = self.ledger.shared.node();
+        let summary = match request {
+            ValidatedChange::Remove { node } => self.remove(node).await?,
+            ValidatedChange::Admit { change, node, place: addresses, wait } => {
+                self.admit(change, node, addresses, wait).await?
+            }
         };
         let view = self.ledger.raft.views().borrow().clone();
-        log::info!("node {me} term {}: members: {done}", view.term);
+        log::info!("node {node_id} term {}: members: {summary}", view.term);
         let members = self.list().await?;
-        Ok(Changed { done, members })
+        Ok(MembershipChangeResponse { done: summary, members })
     }
 
     /// Finalizes an upgrade by raising the cluster version.
     ///
     /// # Errors
     /// Fails if this node is not the leader or a member runs an older binary.
-    pub async fn finish_upgrade(&self) -> Result<Upgraded, Problem> {
-        self.ledger.read_barrier_of_leader().await?;
+    pub async fn finish_upgrade(&self) -> Result<UpgradeResponse, Problem> {
+        self.ledger.leader_read_barrier().await?;
         // Block membership changes, because a joining node might run an older binary.
-        let _one_at_a_time = self.begin()?;
-        match raise_level(&self.ledger.raft, &self.links).await {
-            Ok(level) => Ok(Upgraded { level }),
-            Err(NotRaised::NotCommitted(error)) => Err(self.ledger.problem(error)),
-            Err(refusal) => Err(Problem::new(ProblemCode::Conflict, refusal.to_string())),
+        let _guard = self.try_lock()?;
+        match raise_cluster_version(&self.ledger.raft, &self.links).await {
+            Ok(level) => Ok(UpgradeResponse { level }),
+            Err(UpgradeError::NotCommitted(error)) => Err(self.ledger.problem(error)),
+            Err(error) => Err(Problem::new(ProblemCode::Conflict, error.to_string())),
         }
     }
 
     /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
-    fn without_majority(&self) -> Option<Problem> {
+    fn quorum_loss_error(&self) -> Option<Problem> {
         let lost = lost_majority(&self.links, &self.ledger.raft, &self.ledger.shared);
         (!lost.is_empty()).then(|| {
             Problem::new(
                 ProblemCode::Conflict,
-                image_cloud_base::protocol::membership::without_majority(&lost, self.ledger.shared.node()),
+                image_cloud_base::protocol::membership::format_quorum_loss(&lost, self.ledger.shared.node()),
             )
         })
     }
 
     /// Takes the membership lock, or fails if another change is in progress.
-    fn begin(&self) -> Result<OwnedMutexGuard<()>, Problem> {
-        self.changing.clone().try_lock_owned().map_err(|_| ChangeRefused::Unfinished.problem())
+    fn try_lock(&self) -> Result<OwnedMutexGuard<()>, Problem> {
+        self.changing.clone().try_lock_owned().map_err(|_| ChangeRejectedError::Unfinished.problem())
     }
 
     async fn remove(&self, node: NodeId) -> Result<String, Problem> {
         let membership = self.ledger.raft.group().membership();
-        let plan = membership::plan_removal(self.situation(&membership, &self.live(&membership).await), node);
-        match plan.map_err(|refused| refused.problem())? {
-            Plan::Remove { leaves } => {
+        let plan = membership::plan_removal(self.context(&membership, &self.live_voters(&membership).await), node);
+        match plan.map_err(|error| error.problem())? {
+            ChangePlan::Remove { leaves: leaving } => {
                 self.ledger
                     .raft
                     .group()
-                    .change_voters(&membership, None, &leaves)
+                    .change_voters(&membership, None, &leaving)
                     .await
                     .map_err(|error| self.problem(error))?;
                 Ok(format!("node {node} is removed"))
             }
-            _ => Err(self.hand_over().await),
+            _ => Err(self.transfer_leadership().await),
         }
     }
 
-    async fn admit(&self, change: Change, node: NodeId, place: Place, wait: Duration) -> Result<String, Problem> {
+    async fn admit(
+        &self,
+        change: MembershipChangeKind,
+        node: NodeId,
+        addresses: MemberAddresses,
+        wait: Duration,
+    ) -> Result<String, Problem> {
         let raft = &self.ledger.raft;
         let membership = raft.group().membership();
-        let live = self.live(&membership).await;
-        membership::check(self.situation(&membership, &live), change, node, Some(&place))
-            .map_err(|refused| refused.problem())?;
-        let found = self.introduction(node, &place).await?;
-        let plan = membership::plan_admission(self.situation(&membership, &live), change, node, place, &found);
-        match plan.map_err(|refused| refused.problem())? {
-            Plan::TakeIn { member, place, leaves } => {
-                let place = membership.dated(member, place, raft.date().0);
-                raft.group().take_in(&membership, member, place.clone()).await.map_err(|error| self.problem(error))?;
-                log::info!("node {}: {member} at {} is a learner now", self.ledger.shared.node(), place.http);
+        let live = self.live_voters(&membership).await;
+        membership::precheck(self.context(&membership, &live), change, node, Some(&addresses))
+            .map_err(|error| error.problem())?;
+        let peer_info = self.identify_peer(node, &addresses).await?;
+        let plan = membership::plan_admission(self.context(&membership, &live), change, node, addresses, &peer_info);
+        match plan.map_err(|error| error.problem())? {
+            ChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
+                let addresses = membership.with_timestamp(member, addresses, raft.cluster_time().0);
+                raft.group()
+                    .add_learner(&membership, member, addresses.clone())
+                    .await
+                    .map_err(|error| self.problem(error))?;
+                log::info!("node {}: {member} at {} is a learner now", self.ledger.shared.node(), addresses.http);
                 raft.group().wait_until_caught_up(member, wait).await.map_err(|error| self.problem(error))?;
-                self.promote(change, node, place.clone(), &found, &leaves).await?;
-                let verb = if change == Change::Add { "added" } else { "replaced" };
-                Ok(format!("node {node} is {verb}: {member} at {} is a voter", place.http))
+                self.promote(change, node, addresses.clone(), &peer_info, &leaving).await?;
+                let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
+                Ok(format!("node {node} is {verb}: {member} at {} is a voter", addresses.http))
             }
-            Plan::Move { member, place } => {
-                raft.group().take_in(&membership, member, place.clone()).await.map_err(|error| self.problem(error))?;
-                Ok(format!("node {node} ({member}) is found at {} from now on", place.http))
+            ChangePlan::Move { member, place: addresses } => {
+                raft.group()
+                    .add_learner(&membership, member, addresses.clone())
+                    .await
+                    .map_err(|error| self.problem(error))?;
+                Ok(format!("node {node} ({member}) is found at {} from now on", addresses.http))
             }
-            Plan::HandOverFirst | Plan::Remove { .. } => Err(self.hand_over().await),
+            ChangePlan::HandOverFirst | ChangePlan::Remove { .. } => Err(self.transfer_leadership().await),
         }
     }
 
@@ -284,38 +309,38 @@ impl MembershipService {
     /// catch-up.
     async fn promote(
         &self,
-        change: Change,
+        change: MembershipChangeKind,
         node: NodeId,
-        place: Place,
-        found: &Introduction,
-        leaves: &BTreeSet<MemberId>,
+        addresses: MemberAddresses,
+        peer_info: &NodeInfo,
+        leaving: &BTreeSet<MemberId>,
     ) -> Result<(), Problem> {
         let membership = self.ledger.raft.group().membership();
-        let live = self.live(&membership).await;
-        let again = membership::plan_admission(self.situation(&membership, &live), change, node, place, found);
-        match again.map_err(|refused| refused.problem())? {
-            Plan::TakeIn { member, leaves: now, .. } if now == *leaves => {
-                let changed = self.ledger.raft.group().change_voters(&membership, Some(member), leaves).await;
-                changed.map_err(|error| self.problem(error))
+        let live = self.live_voters(&membership).await;
+        let plan = membership::plan_admission(self.context(&membership, &live), change, node, addresses, peer_info);
+        match plan.map_err(|error| error.problem())? {
+            ChangePlan::TakeIn { member, leaves: now_leaving, .. } if now_leaving == *leaving => {
+                let result = self.ledger.raft.group().change_voters(&membership, Some(member), leaving).await;
+                result.map_err(|error| self.problem(error))
             }
             _ => Err(self.problem(MembershipError::Changed)),
         }
     }
 
-    /// Handshakes with the node at `place` to learn its identity.
-    async fn introduction(&self, node: NodeId, place: &Place) -> Result<Introduction, Problem> {
-        let me = self.ledger.shared.member;
-        if self.ledger.shared.place.is_at(place) {
+    /// Handshakes with the node at `addresses` to learn its identity.
+    async fn identify_peer(&self, node: NodeId, addresses: &MemberAddresses) -> Result<NodeInfo, Problem> {
+        let local_member = self.ledger.shared.member;
+        if self.ledger.shared.place.has_same_addresses(addresses) {
             let last_log = self.ledger.raft.views().borrow().last_log;
-            return Ok(Introduction { member: me, place: place.clone(), last_log });
+            return Ok(NodeInfo { member: local_member, place: addresses.clone(), last_log });
         }
-        self.links.introduce(node, place.peer.clone(), self.ledger.raft.level(), CONNECT_TIMEOUT).await.map_err(|error| {
-            let text = match error {
-                DialError::Unwelcome { refusal: refusal @ frame::Refusal::OldCopy { .. }, .. } => refusal.to_string(),
+        self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), CONNECT_TIMEOUT).await.map_err(|error| {
+            let detail = match error {
+                DialError::Unwelcome { refusal: rejection @ frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
                 DialError::Wire { error: WireError::OtherLevel(error), .. } => format!("node {node} answers there, but {error}"),
-                DialError::NoAddress(error) => format!("{error}, as node {me} sees it: correct its DNS or /etc/hosts"),
+                DialError::NoAddress(error) => format!("{error}, as node {local_member} sees it: correct its DNS or /etc/hosts"),
                 error => {
-                    let Place { http, peer, .. } = place;
+                    let MemberAddresses { http, peer, .. } = addresses;
                     let command = format!("cloud-node {node} --listen {http} --join");
                     let command = match http.is_loopback() {
                         true => format!("`{command}`"),
@@ -329,48 +354,48 @@ impl MembershipService {
                     )
                 }
             };
-            Problem::new(ProblemCode::Conflict, text)
+            Problem::new(ProblemCode::Conflict, detail)
         })
     }
 
     /// Transfers leadership away from this departing leader. Returns the error that redirects the client to the new
     /// leader.
-    async fn hand_over(&self) -> Problem {
-        let me = self.ledger.shared.node();
+    async fn transfer_leadership(&self) -> Problem {
+        let node_id = self.ledger.shared.node();
         let mut views = self.ledger.raft.views();
-        let give_up = election::Input::GiveUpLead { until: time::now() + ABSTENTION };
-        if self.node.send(CoreInput::Election(give_up)).await.is_err() {
+        let step_down = election::Input::GiveUpLead { until: time::now() + ABSTAIN_WINDOW };
+        if self.node.send(CoreInput::Election(step_down)).await.is_err() {
             return Problem::new(ProblemCode::Internal, "the node is stopping");
         }
-        let other = |leader: &Option<NodeId>| leader.filter(|leader| *leader != me);
-        let waiting = views.wait_for(|view| other(&view.leader).is_some());
-        let leader = match tokio::time::timeout(HAND_OVER_LIMIT, waiting).await {
-            Ok(Ok(view)) => other(&view.leader),
+        let other_leader = |leader: &Option<NodeId>| leader.filter(|leader| *leader != node_id);
+        let new_leader = views.wait_for(|view| other_leader(&view.leader).is_some());
+        let leader = match tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, new_leader).await {
+            Ok(Ok(view)) => other_leader(&view.leader),
             _ => None,
         };
         let Some(leader) = leader else {
-            let text = format!("node {me} leads and could hand over to nobody: nothing was done, try again");
-            return Problem::new(ProblemCode::Conflict, text);
+            let detail = format!("node {node_id} leads and could hand over to nobody: nothing was done, try again");
+            return Problem::new(ProblemCode::Conflict, detail);
         };
-        match self.ledger.raft.group().membership().member_named(leader) {
-            Some(leader) => self.ledger.at(leader),
+        match self.ledger.raft.group().membership().resolve_member(leader) {
+            Some(leader) => self.ledger.redirect_to(leader),
             None => self.ledger.problem(ProposeError::NotLeader { leader: None }),
         }
     }
 
-    fn situation<'a>(&self, membership: &'a Membership, live: &'a BTreeSet<MemberId>) -> Situation<'a> {
-        Situation { membership, me: self.ledger.shared.member, live }
+    fn context<'a>(&self, membership: &'a Membership, live: &'a BTreeSet<MemberId>) -> MembershipContext<'a> {
+        MembershipContext { membership, me: self.ledger.shared.member, live }
     }
 
     /// Returns the time since each member's last heartbeat.
-    async fn silences(&self) -> Result<BTreeMap<MemberId, Duration>, Problem> {
-        let stopping = |error| Problem::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
-        self.node.send(HeardAsked).await.map_err(stopping)
+    async fn heartbeat_ages(&self) -> Result<BTreeMap<MemberId, Duration>, Problem> {
+        let stopping_error = |error| Problem::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
+        self.node.send(GetLastContact).await.map_err(stopping_error)
     }
 
     /// Returns the currently reachable voters, including this node.
-    async fn live(&self, membership: &Membership) -> BTreeSet<MemberId> {
-        self.ledger.raft.group().answering(&membership.voters).await
+    async fn live_voters(&self, membership: &Membership) -> BTreeSet<MemberId> {
+        self.ledger.raft.group().reachable_members(&membership.voters).await
     }
 
     /// Converts a Raft error to an API problem.
@@ -388,7 +413,7 @@ impl MembershipService {
 
 /// Wire format of the error for a forwarded change.
 #[derive(Serialize, Deserialize)]
-enum NotChanged {
+enum MembershipChangeError {
     /// Another node is the leader, at URL `base`.
     Leader {
         node: NodeId,
@@ -397,20 +422,20 @@ enum NotChanged {
     Refused(Problem),
 }
 
-impl From<Problem> for NotChanged {
+impl From<Problem> for MembershipChangeError {
     fn from(problem: Problem) -> Self {
         match (problem.leader_id, &problem.leader) {
-            (Some(node), Some(base)) => NotChanged::Leader { node, base: base.clone() },
-            _ => NotChanged::Refused(problem),
+            (Some(node), Some(url)) => MembershipChangeError::Leader { node, base: url.clone() },
+            _ => MembershipChangeError::Refused(problem),
         }
     }
 }
 
-impl From<NotChanged> for Problem {
-    fn from(not_changed: NotChanged) -> Self {
-        match not_changed {
-            NotChanged::Leader { node, base } => Problem::not_leader(node, base),
-            NotChanged::Refused(problem) => problem,
+impl From<MembershipChangeError> for Problem {
+    fn from(error: MembershipChangeError) -> Self {
+        match error {
+            MembershipChangeError::Leader { node, base: url } => Problem::not_leader(node, url),
+            MembershipChangeError::Refused(problem) => problem,
         }
     }
 }

@@ -8,15 +8,15 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::address::Address;
 use image_cloud_base::protocol::event::EventKind;
 use image_cloud_base::protocol::job::{Announcement, EncryptionResponse};
-use image_cloud_base::protocol::kv::BESIDE_VALUE_BYTES;
-use image_cloud_base::protocol::membership::Place;
+use image_cloud_base::protocol::kv::MAX_REQUEST_OVERHEAD_BYTES;
+use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::network_faults::LinkFault;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::share_links::LinkMade;
+use image_cloud_base::protocol::share_links::CreateShareLinkResponse;
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::now;
 use image_cloud_core::failure_injection;
-use image_cloud_image::Task;
+use image_cloud_image::ImageTask;
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -24,37 +24,37 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use utoipa::ToSchema;
 
-use super::blobs::KeptPictures;
-use super::ledger::LedgerAccess;
+use super::blobs::BlobService;
+use super::ledger::LedgerService;
 use super::members::MembershipService;
-use super::rights::RightsDesk;
+use super::rights::RightsService;
 use crate::actor::node_core::CoreInput;
-use crate::actor::{Announced, NodeActor, StatusAsked};
-use crate::jobs::{Desk, JobOrder, Reservation};
+use crate::actor::{GetStatus, NodeActor, PlaceJobs};
+use crate::jobs::{JobQueue, JobRequest, Reservation};
 use crate::raft::HashError;
-use crate::state::Shared;
-use crate::state::quorum::without_quorum;
-use crate::transport::Faults;
+use crate::state::SharedState;
+use crate::state::quorum::time_without_quorum;
+use crate::transport::NetworkFaults;
 
 /// `Retry-After` value if the node is not Active or has no coordinator, in milliseconds. It is short because the client
 /// can try another node.
 const RETRY_AFTER_MS: u64 = 20;
 
 /// `Retry-After` value while another state hash is being computed, in milliseconds.
-const HASH_PAUSE_MS: u64 = 200;
+const HASH_RETRY_AFTER_MS: u64 = 200;
 
 pub struct Node {
     pub actor: Addr<NodeActor>,
-    pub desk: Desk,
-    pub shared: Arc<Shared>,
+    pub desk: JobQueue,
+    pub shared: Arc<SharedState>,
     /// Injected faults on the node's network links.
-    pub faults: Faults,
-    pub limits: Limits,
-    pub ledger: LedgerAccess,
+    pub faults: NetworkFaults,
+    pub limits: RequestLimits,
+    pub ledger: LedgerService,
     pub membership: MembershipService,
-    pub rights: RightsDesk,
-    pub kept: Arc<KeptPictures>,
-    pub link_place: LinkPlace,
+    pub rights: RightsService,
+    pub kept: Arc<BlobService>,
+    pub link_place: ShareLinkBaseUrl,
     /// Fallback generator for request IDs if the system RNG fails.
     pub random: Mutex<SmallRng>,
     /// Notified when an operator requests a shutdown to standby.
@@ -63,24 +63,25 @@ pub struct Node {
 
 /// The base URL of share links.
 #[derive(Clone, Debug)]
-pub struct LinkPlace {
+pub struct ShareLinkBaseUrl {
     /// The part of a share link that precedes `#` and the secret.
     pub address: String,
     /// Whether this is the configured public address rather than the loopback default.
     pub is_public: bool,
 }
 
-impl LinkPlace {
+impl ShareLinkBaseUrl {
     /// Builds the response for the newly created link `number`.
-    pub fn made(&self, number: u64) -> LinkMade {
-        LinkMade { number, address: self.address.clone(), is_public: self.is_public }
+    pub fn to_create_response(&self, number: u64) -> CreateShareLinkResponse {
+        CreateShareLinkResponse { number, address: self.address.clone(), is_public: self.is_public }
     }
 }
 
 /// The kind of service that a readiness check tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Need {
+#[schema(as = Need)]
+pub enum ReadinessKind {
     /// Image jobs, which do not depend on other nodes.
     #[default]
     Jobs,
@@ -90,7 +91,7 @@ pub enum Need {
 
 /// Request limits that are enforced before the body is read.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct RequestLimits {
     /// Maximum size of an original image.
     pub original_bytes: u64,
     pub upload_time: Duration,
@@ -100,10 +101,10 @@ pub struct Limits {
     pub value_bytes: usize,
 }
 
-impl Limits {
+impl RequestLimits {
     /// Maximum total size of the keys and values in one request, which must fit in one log entry.
     pub const fn request_bytes(&self) -> usize {
-        self.value_bytes + BESIDE_VALUE_BYTES
+        self.value_bytes + MAX_REQUEST_OVERHEAD_BYTES
     }
 
     /// Maximum size of a JSON body, allowing for base64 and field name overhead.
@@ -113,15 +114,15 @@ impl Limits {
 }
 
 impl Node {
-    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
-    pub fn is_named(&self, host: &str) -> bool {
-        let is_it = |place: &Place| matches!(&place.http, Address::Name(name, _) if name.eq_ignore_ascii_case(host));
-        is_it(&self.shared.place)
-            || self.ledger.raft.memberships().borrow().places.get(&self.shared.member).is_some_and(is_it)
+    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `HostInfo` header.
+    pub fn has_host_name(&self, host: &str) -> bool {
+        let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, Address::Name(name, _) if name.eq_ignore_ascii_case(host));
+        has_name(&self.shared.place)
+            || self.ledger.raft.memberships().borrow().places.get(&self.shared.member).is_some_and(has_name)
     }
 
     /// Generates an ID for a request that has none.
-    pub fn fresh_id(&self) -> RequestId {
+    pub fn new_request_id(&self) -> RequestId {
         // Prefer the system RNG: a seeded generator would repeat IDs after a restart, and those requests would be
         // wrongly deduplicated.
         let mut bytes = [0; 16];
@@ -136,23 +137,23 @@ impl Node {
     /// # Errors
     /// Fails if the node is stopping.
     pub async fn announce(&self, announcement: Announcement) -> Result<Vec<EncryptionResponse>, Problem> {
-        self.actor.send(Announced(announcement)).await.map_err(stopping)
+        self.actor.send(PlaceJobs(announcement)).await.map_err(stopping_error)
     }
 
     /// Runs admission control for an image job before its image is read.
     ///
     /// # Errors
     /// Fails if the node is not Active or is overloaded, or if the request ID belongs to another job.
-    pub async fn reserve(&self, order: JobOrder) -> Result<Reservation, Problem> {
+    pub async fn reserve(&self, job: JobRequest) -> Result<Reservation, Problem> {
         let state = self.shared.view().state;
         if state != NodeState::Active {
-            return Err(not_active(state));
+            return Err(not_active_error(state));
         }
         // A sealed image embeds the cluster ID. If it is still unknown, reject the job before the upload.
-        if matches!(order.work, Task::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
+        if matches!(job.work, ImageTask::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
             return Err(self.ledger.no_cluster_id());
         }
-        self.desk.reserve(order).await
+        self.desk.reserve(job).await
     }
 
     /// Returns the node's status.
@@ -160,7 +161,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is stopping.
     pub async fn status(&self) -> Result<NodeStatus, Problem> {
-        self.actor.send(StatusAsked).await.map(|status| *status).map_err(stopping)
+        self.actor.send(GetStatus).await.map(|status| *status).map_err(stopping_error)
     }
 
     /// Simulates a failure of this node.
@@ -168,7 +169,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is stopping.
     pub async fn fail(&self, duration: Duration) -> Result<(), Problem> {
-        self.actor.send(CoreInput::Failure(failure_injection::Input::Command(duration))).await.map_err(stopping)
+        self.actor.send(CoreInput::Failure(failure_injection::Input::Command(duration))).await.map_err(stopping_error)
     }
 
     /// Replaces the injected faults on the node's network links.
@@ -177,24 +178,26 @@ impl Node {
     /// Fails without changing anything if any fault is invalid.
     pub fn set_faults(&self, faults: &[LinkFault]) -> Result<(), Problem> {
         self.faults.replace(faults).map_err(|error| Problem::new(ProblemCode::BadRequest, error.to_string()))?;
-        let faults = self.faults.standing();
+        let faults = self.faults.active_faults();
         self.shared.record(log::Level::Warn, EventKind::LinkFaults { faults });
         Ok(())
     }
 
     /// Records a readiness probe and checks that the node can provide the requested kind of service.
-    pub fn check_ready(&self, need: Need) -> Result<(), Problem> {
+    pub fn check_ready(&self, kind: ReadinessKind) -> Result<(), Problem> {
         {
-            let mut asked = self.shared.asked_ready.lock();
-            *asked = (asked.0 + 1, now());
+            let mut probes = self.shared.asked_ready.lock();
+            *probes = (probes.0 + 1, now());
         }
         let state = self.shared.view().state;
         if state != NodeState::Active {
-            return Err(not_active(state));
+            return Err(not_active_error(state));
         }
-        let Some(quiet) = without_quorum(&self.shared).filter(|_| need == Need::Store) else { return Ok(()) };
+        let Some(leaderless) = time_without_quorum(&self.shared).filter(|_| kind == ReadinessKind::Store) else {
+            return Ok(());
+        };
         let detail =
-            format!("this node has had no coordinator for {:.0} s: it takes image jobs only", quiet.as_secs_f64());
+            format!("this node has had no coordinator for {:.0} s: it takes image jobs only", leaderless.as_secs_f64());
         Err(Problem::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
     }
 
@@ -205,19 +208,21 @@ impl Node {
     pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), Problem> {
         let raft = self.ledger.raft.clone();
         let internal = |error: String| Problem::new(ProblemCode::Internal, error);
-        let hashed = tokio::task::spawn_blocking(move || raft.state_hash()).await;
-        hashed.map_err(|error| internal(error.to_string()))?.map_err(|error| match error {
-            HashError::Busy => Problem::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_PAUSE_MS),
+        let result = tokio::task::spawn_blocking(move || raft.state_hash()).await;
+        result.map_err(|error| internal(error.to_string()))?.map_err(|error| match error {
+            HashError::Busy => {
+                Problem::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_RETRY_AFTER_MS)
+            }
             error => internal(error.to_string()),
         })
     }
 }
 
-fn stopping(error: actix::MailboxError) -> Problem {
+fn stopping_error(error: actix::MailboxError) -> Problem {
     Problem::new(ProblemCode::Internal, format!("the node is stopping: {error}"))
 }
 
-fn not_active(state: NodeState) -> Problem {
+fn not_active_error(state: NodeState) -> Problem {
     let advice = match state {
         NodeState::Stopping => "it finishes its jobs and takes no new ones; send the request to another node",
         _ => "it takes jobs when it is Active",

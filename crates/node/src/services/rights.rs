@@ -24,39 +24,41 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
-use image_cloud_base::identity::{self, ClusterReader, Released, SealedFor};
+use image_cloud_base::identity::{self, ClusterKeyPair, SealContext, ViewKey};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{Answer, Caller, Done, RefusedWhy, Request, Write};
+use image_cloud_base::protocol::ledger::{
+    Caller, CommandOutput, CommandResult, LedgerError, LedgerRequest, WriteCommand,
+};
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::protocol::rights::{ImageAction, ImageCommand, ImageRecord, WrapTerms, check_rights};
 use image_cloud_base::protocol::sharing::{
-    HeaderAnswer, HeaderRequest, Images, Look, OwnedImage, OwnersLook, RightsAnswer,
+    HeaderRequest, HeaderResponse, ImageList, OwnedImage, OwnerDetails, RightsInfo, RightsResponse,
 };
-use image_cloud_base::protocol::user::{Date, User, UserKeys, reader};
-use image_cloud_base::units::format::{duration, size};
-use image_cloud_image::{DataKey, Format, Header, ImageNonce, Terms, Wrap};
+use image_cloud_base::protocol::user::{UnixMillis, User, UserKeys, resolve_recipient};
+use image_cloud_base::units::format::{format_duration, format_size};
+use image_cloud_image::{AccessTerms, DataKey, Format, Header, ImageNonce, Wrap};
 
-use super::blobs::KeptPictures;
-use super::ledger::LedgerAccess;
-use super::signer::{Authenticated, SignedHeader};
-use crate::jobs::{Tools, random_bytes};
-use crate::raft::Written;
+use super::blobs::BlobService;
+use super::ledger::LedgerService;
+use super::signer::{AuthenticatedUser, SignedHeader};
+use crate::jobs::{WorkerContext, random_bytes};
+use crate::raft::AppliedWrite;
 
-const IMAGES_LIMIT: usize = 200;
+const MAX_IMAGES_PER_PAGE: usize = 200;
 
-const AUDIT_LIMIT: usize = 1000;
+const MAX_AUDIT_ENTRIES_PER_PAGE: usize = 1000;
 
 /// Maximum lease duration: one year.
-const LONGEST_LEASE: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_LEASE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Manages users and their rights to images. Clones share the same state.
 #[derive(Clone)]
-pub struct RightsDesk {
-    pub ledger: LedgerAccess,
+pub struct RightsService {
+    pub ledger: LedgerService,
     /// Provides the cluster keys and cluster ID.
-    pub tools: Arc<Tools>,
+    pub tools: Arc<WorkerContext>,
     /// The blob service, which stores images for their recipients.
-    pub kept: Arc<KeptPictures>,
+    pub kept: Arc<BlobService>,
 }
 
 /// The decrypted contents of a header from this cluster.
@@ -66,24 +68,24 @@ pub(super) struct OpenedHeader {
     pub wrap: Wrap,
 }
 
-impl RightsDesk {
-    pub(super) fn cluster(&self) -> Result<ClusterId, Problem> {
+impl RightsService {
+    pub(super) fn cluster_id(&self) -> Result<ClusterId, Problem> {
         self.tools.cluster_id.get().copied().ok_or_else(|| self.ledger.no_cluster_id())
     }
 
     /// Commits a write through the leader, and converts a ledger rejection to an error.
-    pub(super) async fn write(&self, write: Write) -> Result<Written, Problem> {
+    pub(super) async fn write(&self, write: WriteCommand) -> Result<AppliedWrite, Problem> {
         let id = write.id;
-        let written = self.ledger.write(write).await?;
-        match written.answer.outcome {
-            Ok(_) => Ok(written),
-            Err(refused) => Err(refused.why.problem(id)),
+        let response = self.ledger.write(write).await?;
+        match response.answer.outcome {
+            Ok(_) => Ok(response),
+            Err(error) => Err(error.why.problem(id)),
         }
     }
 
     /// Waits until this node has applied all entries committed before the call, so that a following read is
     /// linearizable.
-    pub(super) async fn wait_for_latest(&self) -> Result<(), Problem> {
+    pub(super) async fn read_barrier(&self) -> Result<(), Problem> {
         self.ledger.read_barrier().await
     }
 
@@ -92,76 +94,85 @@ impl RightsDesk {
     }
 
     /// Parses and decrypts a header. Headers from other clusters are rejected here, before they can create a log entry.
-    pub(super) fn open(&self, header: &[u8]) -> Result<OpenedHeader, Problem> {
-        let cluster = self.cluster()?;
-        let wrong = |error: image_cloud_image::ImageError| error.problem();
-        let read = Header::read(header, &self.tools.limits).map_err(wrong)?;
-        if read.as_bytes().len() != header.len() {
-            return Err(wrong(image_cloud_image::ImageError::Tampered { part: "header" }));
+    pub(super) fn open_header(&self, header: &[u8]) -> Result<OpenedHeader, Problem> {
+        let cluster = self.cluster_id()?;
+        let to_problem = |error: image_cloud_image::ImageError| error.problem();
+        let parsed = Header::read(header, &self.tools.limits).map_err(to_problem)?;
+        if parsed.as_bytes().len() != header.len() {
+            return Err(to_problem(image_cloud_image::ImageError::Tampered { part: "header" }));
         }
-        if read.public.cluster_id != cluster {
-            let detail = format!("this image belongs to the cluster {}, this is {cluster}", read.public.cluster_id);
+        if parsed.public.cluster_id != cluster {
+            let detail = format!("this image belongs to the cluster {}, this is {cluster}", parsed.public.cluster_id);
             return Err(Problem::new(ProblemCode::WrongCluster, detail));
         }
-        let wrap = self.tools.keys.open_header(&read).map_err(wrong)?;
-        let Terms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
+        let wrap = self.tools.keys.open_header(&parsed).map_err(to_problem)?;
+        let AccessTerms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
         let Some(owner) = owner else {
             let detail = "this image has no owner: it opens only where the cluster's key is, with `client decrypt`";
             return Err(Problem::new(ProblemCode::Denied, detail));
         };
-        let terms = WrapTerms { owner, rights, expires: expires_at_ms.map(Date), leases_returnable };
-        Ok(OpenedHeader { image: read.image_id(), terms, wrap })
+        let terms = WrapTerms { owner, rights, expires: expires_at_ms.map(UnixMillis), leases_returnable };
+        Ok(OpenedHeader { image: parsed.image_id(), terms, wrap })
     }
 
     /// Uses, grants or revokes views.
     ///
     /// # Errors
     /// Fails if the header belongs to another cluster or the ledger rejects the command.
-    pub async fn act(&self, about: SignedHeader, action: ImageAction) -> Result<RightsAnswer, Problem> {
-        let Authenticated { user, signed, id } = about.signer;
+    pub async fn apply_action(
+        &self,
+        signed_header: SignedHeader,
+        action: ImageAction,
+    ) -> Result<RightsResponse, Problem> {
+        let AuthenticatedUser { user, signed, id } = signed_header.signer;
         if let ImageAction::Lease { for_ms, .. } = action {
             let lease = Duration::from_millis(for_ms);
-            if lease.is_zero() || lease > LONGEST_LEASE {
-                let detail = format!("a lease lasts from 1ms to {}, not {}", duration(LONGEST_LEASE), duration(lease));
+            if lease.is_zero() || lease > MAX_LEASE_TTL {
+                let detail = format!(
+                    "a lease lasts from 1ms to {}, not {}",
+                    format_duration(MAX_LEASE_TTL),
+                    format_duration(lease)
+                );
                 return Err(Problem::new(ProblemCode::BadRequest, detail));
             }
         }
-        let OpenedHeader { image, terms, wrap } = self.open(&about.header)?;
+        let OpenedHeader { image, terms, wrap } = self.open_header(&signed_header.header)?;
         let owner = terms.owner;
-        let releases = matches!(action, ImageAction::View | ImageAction::Lease { .. });
+        let releases_key = matches!(action, ImageAction::View | ImageAction::Lease { .. });
         // The ledger replays its original response to a duplicate request, but the right may have been revoked since.
         // Views that race with a revocation are ordered by the ledger.
-        if releases && self.withdrawn(image, owner, user, id).is_some() {
+        if releases_key && self.revocation_error(image, owner, user, id).is_some() {
             // The local state may be missing a later re-grant.
-            self.wait_for_latest().await?;
-            if let Some(problem) = self.withdrawn(image, owner, user, id) {
+            self.read_barrier().await?;
+            if let Some(problem) = self.revocation_error(image, owner, user, id) {
                 return Err(problem);
             }
         }
         // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
         let terms = if self.ledger.raft.read(|ledger| ledger.has_image(image)).1 { None } else { Some(terms) };
         let command = ImageCommand { image, terms, node: self.ledger.shared.node(), signed, action };
-        let request = Request::Image(Box::new(command));
-        let Written { answer, keys } = self.write(Write { caller: Caller::User(user), id, request }).await?;
-        let Answer { commit, outcome: Ok(Done::Image(done)), .. } = answer else {
+        let request = LedgerRequest::Image(Box::new(command));
+        let AppliedWrite { answer: result, keys } =
+            self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
+        let CommandResult { commit, outcome: Ok(CommandOutput::Image(outcome)), .. } = result else {
             return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
         };
-        let key = if releases { Some(self.release(image, user, id, &wrap, keys)?) } else { None };
-        Ok(RightsAnswer { commit, image, right: done.right, until: done.until, key })
+        let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };
+        Ok(RightsResponse { commit, image, right: outcome.right, until: outcome.until, key })
     }
 
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
-    fn withdrawn(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<Problem> {
+    fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<Problem> {
         if self.user(owner).is_some_and(|owner| owner.is_expelled) {
-            let why = "the owner of this picture was expelled from the cluster: nobody opens it any more";
-            return Some(Problem::new(ProblemCode::Denied, why));
+            let detail = "the owner of this picture was expelled from the cluster: nobody opens it any more";
+            return Some(Problem::new(ProblemCode::Denied, detail));
         }
         let is_revoked = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user)).1;
-        is_revoked.then(|| RefusedWhy::RightRevoked.problem(id))
+        is_revoked.then(|| LedgerError::RightRevoked.problem(id))
     }
 
     /// Encrypts the image key for the user's current public key.
-    fn release(
+    fn seal_view_key(
         &self,
         image: ImageId,
         user: UserId,
@@ -169,14 +180,14 @@ impl RightsDesk {
         wrap: &Wrap,
         keys: Option<UserKeys>,
     ) -> Result<String, Problem> {
-        let cluster = self.cluster()?;
+        let cluster = self.cluster_id()?;
         let internal = |detail: &str| Problem::new(ProblemCode::Internal, detail);
         let keys = keys.ok_or_else(|| internal("the ledger did not tell the keys of the user who asked"))?;
         let Wrap { data_key, media_type, name, .. } = wrap;
-        let released = Released { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
-        let plain = codec::encode(&released).map_err(|error| internal(&error.to_string()))?;
-        let purpose = SealedFor::Release { cluster, image, user, id };
-        let sealed = identity::seal(&plain, &keys.agreement, &purpose);
+        let view_key = ViewKey { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
+        let plaintext = codec::encode(&view_key).map_err(|error| internal(&error.to_string()))?;
+        let purpose = SealContext::Release { cluster, image, user, id };
+        let sealed = identity::seal(&plaintext, &keys.agreement, &purpose);
         let sealed = sealed.ok_or_else(|| internal("nothing can be encrypted to the user's key: make other keys"))?;
         Ok(BASE64_STANDARD.encode(sealed))
     }
@@ -185,78 +196,85 @@ impl RightsDesk {
     ///
     /// # Errors
     /// Fails if the header belongs to another cluster or the signer has no right to the image.
-    pub async fn look(&self, about: SignedHeader, after: u64) -> Result<Look, Problem> {
-        let OpenedHeader { image, terms, .. } = self.open(&about.header)?;
-        self.wait_for_latest().await?;
-        let user = about.signer.user;
+    pub async fn rights_info(&self, signed_header: SignedHeader, after: u64) -> Result<RightsInfo, Problem> {
+        let OpenedHeader { image, terms, .. } = self.open_header(&signed_header.header)?;
+        self.read_barrier().await?;
+        let user = signed_header.signer.user;
         let is_owner = terms.owner == user;
         let (commit, ledger) = self.ledger.raft.ledger();
-        let audit = if is_owner { ledger.audit(image, after, AUDIT_LIMIT) } else { Vec::new() };
-        let record = ledger.look(image, &terms, user).map_err(|why| why.problem(about.signer.id))?;
+        let audit = if is_owner { ledger.audit(image, after, MAX_AUDIT_ENTRIES_PER_PAGE) } else { Vec::new() };
+        let record =
+            ledger.effective_rights(image, &terms, user).map_err(|error| error.problem(signed_header.signer.id))?;
         let right = record.rights.get(&user).copied();
         let ImageRecord { terms, expires, rights, leases_returnable, entries, link } = record;
         let owner = terms.owner;
-        let owned = is_owner.then_some(OwnersLook { rights, terms, leases_returnable, audit, entries, link });
-        Ok(Look { commit, image, owner, expires, right, owned })
+        let owner_details = is_owner.then_some(OwnerDetails { rights, terms, leases_returnable, audit, entries, link });
+        Ok(RightsInfo { commit, image, owner, expires, right, owned: owner_details })
     }
 
     /// Returns a page of the signer's images in ID order, starting after `after`.
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn images(&self, signer: Authenticated, after: Option<ImageId>) -> Result<Images, Problem> {
-        self.wait_for_latest().await?;
+    pub async fn images(&self, signer: AuthenticatedUser, after: Option<ImageId>) -> Result<ImageList, Problem> {
+        self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
-        let mut images = ledger.images_of(signer.user, after, IMAGES_LIMIT + 1);
-        let more = images.len() > IMAGES_LIMIT;
-        images.truncate(IMAGES_LIMIT);
-        let owned = |(image, record): (ImageId, ImageRecord)| {
+        let mut images = ledger.images_of(signer.user, after, MAX_IMAGES_PER_PAGE + 1);
+        let more = images.len() > MAX_IMAGES_PER_PAGE;
+        images.truncate(MAX_IMAGES_PER_PAGE);
+        let to_owned_image = |(image, record): (ImageId, ImageRecord)| {
             let ImageRecord { expires, rights, entries, .. } = record;
             OwnedImage { image, expires, rights, entries }
         };
-        Ok(Images { commit, images: images.into_iter().map(owned).collect(), more })
+        Ok(ImageList { commit, images: images.into_iter().map(to_owned_image).collect(), more })
     }
 
     /// Creates the header for an image that the client seals locally.
     ///
     /// # Errors
     /// Fails if the rights, name, media type or size are invalid, or `data_key` cannot be decrypted.
-    pub fn wrap(&self, signer: Authenticated, asked: HeaderRequest) -> Result<HeaderAnswer, Problem> {
-        let HeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } = asked;
-        let bad = |detail: String| Problem::new(ProblemCode::BadRequest, detail);
-        check_rights(&rights).map_err(|why| bad(why.to_string()))?;
-        if Format::of_media_type(&media_type).is_none() {
-            let known = Format::ALL.map(Format::media_type).join(", ");
-            return Err(bad(format!("media_type: one of {known} is expected")));
+    pub fn create_header(
+        &self,
+        signer: AuthenticatedUser,
+        header_request: HeaderRequest,
+    ) -> Result<HeaderResponse, Problem> {
+        let HeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } =
+            header_request;
+        let bad_request = |detail: String| Problem::new(ProblemCode::BadRequest, detail);
+        check_rights(&rights).map_err(|error| bad_request(error.to_string()))?;
+        if Format::from_media_type(&media_type).is_none() {
+            let supported = Format::ALL.map(Format::media_type).join(", ");
+            return Err(bad_request(format!("media_type: one of {supported} is expected")));
         }
-        if name.chars().any(|letter| letter.is_control() || matches!(letter, '/' | '\\')) {
-            return Err(bad("name: a file name without folders and control characters is expected".to_owned()));
+        if name.chars().any(|c| c.is_control() || matches!(c, '/' | '\\')) {
+            return Err(bad_request("name: a file name without folders and control characters is expected".to_owned()));
         }
         let limit = self.tools.limits.original_bytes;
         if payload_bytes > limit {
-            let detail = format!("the original takes {}, the limit is {}", size(payload_bytes), size(limit));
+            let detail =
+                format!("the original takes {}, the limit is {}", format_size(payload_bytes), format_size(limit));
             return Err(Problem::new(ProblemCode::TooLarge, detail));
         }
         for user in rights.keys() {
-            reader(&user.to_string(), self.user(*user))
+            resolve_recipient(&user.to_string(), self.user(*user))
                 .map_err(|detail| Problem::new(ProblemCode::NotFound, detail))?;
         }
-        let cluster = self.cluster()?;
-        let purpose = SealedFor::LocalSeal { cluster, user: signer.user, id: signer.id };
-        let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad(format!("data_key: {error}")))?;
+        let cluster = self.cluster_id()?;
+        let purpose = SealContext::LocalSeal { cluster, user: signer.user, id: signer.id };
+        let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
         let ring = self.tools.keys.ring();
         // Try all keys: the client may have encrypted the data key just before a rotation.
-        let mut readers = ring.keys().map(|key| ClusterReader::new(key.secret_bytes()));
-        let data_key = readers.find_map(|reader| reader.open(&data_key, &purpose));
+        let mut decryptors = ring.keys().map(|key| ClusterKeyPair::new(key.secret_bytes()));
+        let data_key = decryptors.find_map(|decryptor| decryptor.open(&data_key, &purpose));
         let data_key: Option<[u8; 32]> = data_key.and_then(|key| key.try_into().ok());
-        let data_key =
-            data_key.ok_or_else(|| bad("data_key does not open: encrypt it to the cluster's present key".into()))?;
-        let expires_at_ms = expires.map(|date| date.0);
-        let terms = Terms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
+        let data_key = data_key
+            .ok_or_else(|| bad_request("data_key does not open: encrypt it to the cluster's present key".into()))?;
+        let expires_at_ms = expires.map(|timestamp| timestamp.0);
+        let terms = AccessTerms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
         let wrap = Wrap { data_key: DataKey(data_key), terms, media_type, name };
         let nonce = ImageNonce(random_bytes()?);
         let header = Header::create(&wrap, ring.current(), cluster, nonce, payload_bytes, &self.tools.limits);
         let header = header.map_err(|error| error.problem())?;
-        Ok(HeaderAnswer { header: BASE64_STANDARD.encode(header.as_bytes()) })
+        Ok(HeaderResponse { header: BASE64_STANDARD.encode(header.as_bytes()) })
     }
 }

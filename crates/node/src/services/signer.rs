@@ -2,11 +2,11 @@
 
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::identity::Authorization;
-use image_cloud_base::protocol::user::Signed;
+use image_cloud_base::protocol::user::SignatureInfo;
 
 /// An unverified signature from the request headers. The handler that reads the body checks the body hash.
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct SignatureClaim {
     pub authorization: Authorization,
     pub id: RequestId,
     pub method: String,
@@ -16,17 +16,17 @@ pub struct Claim {
 
 /// A user whose signature has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Authenticated {
+pub struct AuthenticatedUser {
     pub user: UserId,
     /// The signature metadata that is written to the log. When the entry is applied, it is checked against the user's
     /// keys and the entry's timestamp.
-    pub signed: Signed,
+    pub signed: SignatureInfo,
     pub id: RequestId,
 }
 
 /// The header of a sealed image, and the user who sent it.
 #[derive(Clone, Debug)]
 pub struct SignedHeader {
-    pub signer: Authenticated,
+    pub signer: AuthenticatedUser,
     pub header: Vec<u8>,
 }

@@ -11,29 +11,29 @@ use image_cloud_base::config::secrets::{
     CLUSTER_KEY_FILE, ClusterKeys, OLD_KEYS_FILE, SecretsError, key_ring, read_cluster_keys,
 };
 use image_cloud_base::id::KeyId;
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_image::{ClusterKey, Header, ImageError, KeyRing, Wrap};
 use parking_lot::Mutex;
 
 /// Maximum age of the cached keys when opening a header. An image may still open for this long after its key is
 /// retired.
-pub const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// The cluster keys from a directory. They are reloaded whenever either key file changes, so rotating or retiring a key
 /// requires no signal.
 ///
 /// Checking the files takes a few microseconds. That is negligible for sealing, which always checks. It would be 2.5%
-/// of the cost of a view, so views accept keys checked within [`LOOK_EVERY`].
+/// of the cost of a view, so views accept keys checked within [`KEY_CACHE_TTL`].
 #[derive(Debug)]
-pub struct Keys {
+pub struct KeyCache {
     directory: PathBuf,
-    loaded: Mutex<Loaded>,
+    cached: Mutex<CachedKeys>,
 }
 
 /// The cached keys and the file versions that they were read from.
 #[derive(Debug)]
-struct Loaded {
-    checked_at: Moment,
+struct CachedKeys {
+    checked_at: MonotonicTime,
     files: [FileVersion; 2],
     /// File versions whose read error has already been logged.
     unreadable: Option<[FileVersion; 2]>,
@@ -45,82 +45,82 @@ struct Loaded {
 enum FileVersion {
     Missing,
     Unknown,
-    Present { inode: u64, bytes: u64, changed: (i64, i64) },
+    Present { inode: u64, bytes: u64, ctime: (i64, i64) },
 }
 
 impl FileVersion {
-    fn at(path: &Path) -> FileVersion {
+    fn stat(path: &Path) -> FileVersion {
         match fs::metadata(path) {
-            Ok(file) => {
-                let changed = (file.ctime(), file.ctime_nsec());
-                FileVersion::Present { inode: file.ino(), bytes: file.len(), changed }
+            Ok(metadata) => {
+                let ctime = (metadata.ctime(), metadata.ctime_nsec());
+                FileVersion::Present { inode: metadata.ino(), bytes: metadata.len(), ctime }
             }
             Err(error) if error.kind() == ErrorKind::NotFound => FileVersion::Missing,
             Err(_) => FileVersion::Unknown,
         }
     }
 
-    fn both(directory: &Path) -> [FileVersion; 2] {
-        [CLUSTER_KEY_FILE, OLD_KEYS_FILE].map(|name| FileVersion::at(&directory.join(name)))
+    fn stat_key_files(directory: &Path) -> [FileVersion; 2] {
+        [CLUSTER_KEY_FILE, OLD_KEYS_FILE].map(|name| FileVersion::stat(&directory.join(name)))
     }
 }
 
-impl Keys {
+impl KeyCache {
     /// Loads the keys from `directory`.
     ///
     /// # Errors
     /// Fails if a file is missing, corrupt or has insecure permissions, or if the current key is retired.
-    pub fn open(directory: &Path) -> Result<Keys, SecretsError> {
-        let (checked_at, files) = (time::now(), FileVersion::both(directory));
-        let loaded = Loaded { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
-        Ok(Keys { directory: directory.to_owned(), loaded: Mutex::new(loaded) })
+    pub fn open(directory: &Path) -> Result<KeyCache, SecretsError> {
+        let (checked_at, files) = (time::now(), FileVersion::stat_key_files(directory));
+        let cached = CachedKeys { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
+        Ok(KeyCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
     }
 
     /// Returns the keys currently on disk. If they are unreadable, logs the error once and returns the previous keys.
     pub fn ring(&self) -> Arc<KeyRing> {
-        self.ring_checked_within(Duration::ZERO)
+        self.ring_with_max_age(Duration::ZERO)
     }
 
-    /// Opens a header with keys at most [`LOOK_EVERY`] old. On failure, reloads and retries, because another node may
+    /// Opens a header with keys at most [`KEY_CACHE_TTL`] old. On failure, reloads and retries, because another node may
     /// have sealed the header with a new key.
     ///
     /// # Errors
     /// Fails if no key opens the header.
     pub fn open_header(&self, header: &Header) -> Result<Wrap, ImageError> {
-        self.ring_checked_within(LOOK_EVERY).open(header).or_else(|_| self.ring().open(header))
+        self.ring_with_max_age(KEY_CACHE_TTL).open(header).or_else(|_| self.ring().open(header))
     }
 
-    /// Returns the keys, checking the files first unless the last check is less than `age` old.
-    fn ring_checked_within(&self, age: Duration) -> Arc<KeyRing> {
-        let mut loaded = self.loaded.lock();
+    /// Returns the keys, checking the files first unless the last check is less than `max_age` old.
+    fn ring_with_max_age(&self, max_age: Duration) -> Arc<KeyRing> {
+        let mut cached = self.cached.lock();
         let now = time::now();
-        if now.since(loaded.checked_at) < age {
-            return Arc::clone(&loaded.ring);
+        if now.since(cached.checked_at) < max_age {
+            return Arc::clone(&cached.ring);
         }
-        loaded.checked_at = now;
+        cached.checked_at = now;
         // Stat the files before reading them, so that the next check detects a concurrent change.
-        let files = FileVersion::both(&self.directory);
-        if files != loaded.files {
+        let files = FileVersion::stat_key_files(&self.directory);
+        if files != cached.files {
             match read_ring(&self.directory) {
                 Ok(ring) => {
-                    (loaded.files, loaded.unreadable) = (files, None);
+                    (cached.files, cached.unreadable) = (files, None);
                     log::info!("the cluster keys were read anew: new images are locked under {}", ring.current().id());
-                    loaded.ring = Arc::new(ring);
+                    cached.ring = Arc::new(ring);
                 }
                 // Every check retries, but the error is logged only once.
-                Err(error) if loaded.unreadable != Some(files) => {
-                    loaded.unreadable = Some(files);
+                Err(error) if cached.unreadable != Some(files) => {
+                    cached.unreadable = Some(files);
                     log::error!("the cluster keys stay as they were: {error}");
                 }
                 Err(_) => {}
             }
         }
-        Arc::clone(&loaded.ring)
+        Arc::clone(&cached.ring)
     }
 
-    /// Returns the contents of both key files if `theirs`, a peer's current key, has been superseded here.
-    pub fn newer_than(&self, theirs: KeyId) -> Option<(String, String)> {
-        key_ring::newer_than(&self.directory, theirs).ok().flatten()
+    /// Returns the contents of both key files if `peer_key`, a peer's current key, has been superseded here.
+    pub fn newer_than(&self, peer_key: KeyId) -> Option<(String, String)> {
+        key_ring::export_if_newer(&self.directory, peer_key).ok().flatten()
     }
 
     /// Replaces the local keys with a peer's.
@@ -128,7 +128,7 @@ impl Keys {
     /// # Errors
     /// Fails if they are not newer keys of this cluster, or on an I/O error.
     pub fn adopt(&self, current: &str, old: &str) -> Result<KeyId, SecretsError> {
-        key_ring::adopt(&self.directory, current, old)
+        key_ring::import(&self.directory, current, old)
     }
 
     /// Returns the key used to seal new images.
@@ -146,56 +146,60 @@ fn read_ring(directory: &Path) -> Result<KeyRing, SecretsError> {
 mod tests {
     use image_cloud_base::config::secrets::{self, key_ring};
     use image_cloud_base::id::{ClusterId, NodeId};
-    use image_cloud_image::{DataKey, Header, ImageError, ImageNonce, Limits, Terms, Wrap};
+    use image_cloud_image::{AccessTerms, DataKey, Header, ImageError, ImageNonce, Limits, Wrap};
 
     use super::*;
 
-    fn header(key: &ClusterKey) -> Header {
-        let wrap =
-            Wrap { data_key: DataKey([9; 32]), terms: Terms::default(), media_type: String::new(), name: "cat".into() };
+    fn make_header(key: &ClusterKey) -> Header {
+        let wrap = Wrap {
+            data_key: DataKey([9; 32]),
+            terms: AccessTerms::default(),
+            media_type: String::new(),
+            name: "cat".into(),
+        };
         Header::create(&wrap, key, ClusterId([1; 32]), ImageNonce([2; 32]), 5, &Limits::default()).unwrap()
     }
 
     #[test]
     fn rotated_and_retired_keys_take_effect_without_a_restart() {
-        let home = tempfile::tempdir().unwrap();
-        let directory = home.path().join("cluster");
-        secrets::of_one_machine(&directory, NodeId(1)).unwrap();
-        let keys = Keys::open(&directory).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("cluster");
+        secrets::load_or_create(&directory, NodeId(1)).unwrap();
+        let keys = KeyCache::open(&directory).unwrap();
         let first = keys.current();
-        let image = header(&first);
+        let image = make_header(&first);
         let second = key_ring::rotate(&directory).unwrap();
         assert_eq!(keys.current().id(), second);
         assert!(keys.ring().open(&image).is_ok(), "old images still open");
         key_ring::retire(&directory, first.id()).unwrap();
         assert_eq!(keys.ring().open(&image), Err(ImageError::RetiredKey { key: first.id() }));
-        assert!(keys.ring().open(&header(&keys.current())).is_ok());
+        assert!(keys.ring().open(&make_header(&keys.current())).is_ok());
     }
 
     #[test]
-    fn an_image_that_another_node_locked_under_a_new_key_opens_at_once() {
-        let home = tempfile::tempdir().unwrap();
-        let directory = home.path().join("cluster");
-        secrets::of_one_machine(&directory, NodeId(1)).unwrap();
-        let [keys, other_nodes] = [(); 2].map(|()| Keys::open(&directory).unwrap());
+    fn header_sealed_with_newly_rotated_key_opens_immediately() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("cluster");
+        secrets::load_or_create(&directory, NodeId(1)).unwrap();
+        let [keys, peer_keys] = [(); 2].map(|()| KeyCache::open(&directory).unwrap());
         for _ in 0..10 {
-            keys.open_header(&header(&keys.current())).unwrap();
+            keys.open_header(&make_header(&keys.current())).unwrap();
             key_ring::rotate(&directory).unwrap();
-            keys.open_header(&header(&other_nodes.current())).unwrap();
+            keys.open_header(&make_header(&peer_keys.current())).unwrap();
         }
     }
 
     #[test]
-    fn the_previous_keys_stay_in_use_while_the_files_are_unreadable() {
-        let home = tempfile::tempdir().unwrap();
-        let directory = home.path().join("cluster");
-        secrets::of_one_machine(&directory, NodeId(1)).unwrap();
-        let keys = Keys::open(&directory).unwrap();
+    fn previous_keys_are_retained_while_files_are_unreadable() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("cluster");
+        secrets::load_or_create(&directory, NodeId(1)).unwrap();
+        let keys = KeyCache::open(&directory).unwrap();
         let first = keys.current();
         let text = fs::read(directory.join(CLUSTER_KEY_FILE)).unwrap();
         fs::write(directory.join(CLUSTER_KEY_FILE), "half").unwrap();
         assert_eq!(keys.current(), first);
-        assert!(Keys::open(&directory).is_err(), "a node must not start with unreadable keys");
+        assert!(KeyCache::open(&directory).is_err(), "a node must not start with unreadable keys");
         fs::write(directory.join(CLUSTER_KEY_FILE), text).unwrap();
         assert_eq!(keys.current(), first);
     }

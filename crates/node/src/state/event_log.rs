@@ -12,36 +12,37 @@ use parking_lot::Mutex;
 const CAPACITY: usize = 1024;
 
 #[derive(Debug)]
-pub struct Events {
+pub struct EventLog {
     node: NodeId,
-    ring: Mutex<Ring>,
+    ring: Mutex<EventRing>,
 }
 
 #[derive(Debug)]
-struct Ring {
-    next: u64,
-    kept: VecDeque<Event>,
+struct EventRing {
+    next_seq: u64,
+    events: VecDeque<Event>,
 }
 
-impl Events {
+impl EventLog {
     pub fn new(node: NodeId) -> Self {
-        Events { node, ring: Mutex::new(Ring { next: 1, kept: VecDeque::new() }) }
+        EventLog { node, ring: Mutex::new(EventRing { next_seq: 1, events: VecDeque::new() }) }
     }
 
-    pub fn push(&self, term: Term, state: NodeState, what: EventKind) {
+    pub fn push(&self, term: Term, state: NodeState, kind: EventKind) {
         let mut ring = self.ring.lock();
-        let event = Event { seq: ring.next, at_unix_ms: time::unix_millis(), node: self.node, term, state, what };
-        ring.next += 1;
-        if ring.kept.len() == CAPACITY {
-            ring.kept.pop_front();
+        let event =
+            Event { seq: ring.next_seq, at_unix_ms: time::unix_millis(), node: self.node, term, state, what: kind };
+        ring.next_seq += 1;
+        if ring.events.len() == CAPACITY {
+            ring.events.pop_front();
         }
-        ring.kept.push_back(event);
+        ring.events.push_back(event);
     }
 
     /// Returns the retained events with a sequence number of at least `since`, oldest first.
     pub fn since(&self, since: u64) -> Vec<Event> {
         let ring = self.ring.lock();
-        ring.kept.iter().filter(|event| event.seq >= since).cloned().collect()
+        ring.events.iter().filter(|event| event.seq >= since).cloned().collect()
     }
 }
 
@@ -50,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ring_is_bounded_and_drops_the_oldest_events() {
-        let events = Events::new(NodeId(1));
+    fn ring_is_bounded_and_evicts_oldest_events() {
+        let events = EventLog::new(NodeId(1));
         for number in 0..CAPACITY + 5 {
             events.push(Term(1), NodeState::Active, EventKind::Alarm { text: number.to_string() });
         }
-        let kept = events.since(0);
-        assert_eq!((kept.len(), kept[0].seq), (CAPACITY, 6));
+        let retained = events.since(0);
+        assert_eq!((retained.len(), retained[0].seq), (CAPACITY, 6));
         assert_eq!(events.since(CAPACITY as u64 + 5).len(), 1);
     }
 }

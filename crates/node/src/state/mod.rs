@@ -6,5 +6,5 @@ mod shared;
 
 pub mod quorum;
 
-pub use cluster_keys::{Keys, LOOK_EVERY};
-pub use shared::{Shared, View};
+pub use cluster_keys::{KEY_CACHE_TTL, KeyCache};
+pub use shared::{NodeView, SharedState};

@@ -9,17 +9,17 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::membership::Place;
-use image_cloud_base::protocol::status::{Leadership, NodeState, Resources, Warning};
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::status::{Leadership, NodeResources, NodeState, Warning};
+use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::event_log::Events;
+use super::event_log::EventLog;
 
 /// The node's state and its current coordinator. The actor publishes every change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct NodeView {
     /// The state reported to clients.
     pub state: NodeState,
     pub term: Term,
@@ -29,46 +29,46 @@ pub struct View {
 
 /// State that the node actor shares with other threads.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SharedState {
     /// This node's ID and incarnation.
     pub member: MemberId,
     /// The node's HTTP address.
     pub address: SocketAddr,
     /// The addresses that this node advertises. For an initial member, they are recorded in the membership.
-    pub place: Place,
-    pub events: Events,
-    view: watch::Sender<View>,
+    pub place: MemberAddresses,
+    pub events: EventLog,
+    view: watch::Sender<NodeView>,
     failures: AtomicU64,
     /// Time at which the coordinator was lost, in microseconds plus one. Zero while a coordinator is known.
     leaderless_since: AtomicU64,
     /// Arrival time of each peer's last heartbeat.
-    heard: Mutex<BTreeMap<MemberId, Moment>>,
-    last_refusal: Mutex<Option<Moment>>,
+    last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
+    last_auth_failure: Mutex<Option<MonotonicTime>>,
     /// The latest resource measurements and the health warnings derived from them.
-    pub signs: Mutex<(Resources, Vec<Warning>)>,
+    pub signs: Mutex<(NodeResources, Vec<Warning>)>,
     /// Number of readiness probes and the time of the last one, used to detect a load balancer.
-    pub asked_ready: Mutex<(u64, Moment)>,
+    pub asked_ready: Mutex<(u64, MonotonicTime)>,
 }
 
-const REFUSALS_EVERY: Duration = Duration::from_secs(10);
+const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-impl Shared {
-    pub fn new(member: MemberId, address: SocketAddr, place: Place) -> Self {
-        let view = View { state: NodeState::Recovering, term: Term(0), coordinator: None };
-        let events = Events::new(member.node);
+impl SharedState {
+    pub fn new(member: MemberId, address: SocketAddr, advertised: MemberAddresses) -> Self {
+        let view = NodeView { state: NodeState::Recovering, term: Term(0), coordinator: None };
+        let events = EventLog::new(member.node);
         let leaderless_since = AtomicU64::new(time::now().0 + 1);
-        Shared {
+        SharedState {
             member,
             address,
-            place,
+            place: advertised,
             events,
             view: watch::Sender::new(view),
             failures: AtomicU64::new(0),
             leaderless_since,
-            heard: Mutex::default(),
-            last_refusal: Mutex::default(),
+            last_heartbeats: Mutex::default(),
+            last_auth_failure: Mutex::default(),
             signs: Mutex::default(),
-            asked_ready: Mutex::new((0, Moment(0))),
+            asked_ready: Mutex::new((0, MonotonicTime(0))),
         }
     }
 
@@ -76,19 +76,19 @@ impl Shared {
         self.member.node
     }
 
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> NodeView {
         *self.view.borrow()
     }
 
     /// Subscribes to view changes.
-    pub fn views(&self) -> watch::Receiver<View> {
+    pub fn views(&self) -> watch::Receiver<NodeView> {
         self.view.subscribe()
     }
 
-    pub fn publish(&self, view: View) {
+    pub fn publish(&self, view: NodeView) {
         self.view.send_if_modified(|old| {
-            let fails = view.state == NodeState::Failed && old.state != NodeState::Failed;
-            if fails {
+            let is_new_failure = view.state == NodeState::Failed && old.state != NodeState::Failed;
+            if is_new_failure {
                 self.failures.fetch_add(1, Ordering::Release);
             }
             if view.coordinator.is_some() {
@@ -103,20 +103,23 @@ impl Shared {
     }
 
     /// Returns the time at which the coordinator was lost, or `None` while one is known.
-    pub fn leaderless_since(&self) -> Option<Moment> {
-        self.leaderless_since.load(Ordering::Acquire).checked_sub(1).map(Moment)
+    pub fn leaderless_since(&self) -> Option<MonotonicTime> {
+        self.leaderless_since.load(Ordering::Acquire).checked_sub(1).map(MonotonicTime)
     }
 
     /// Records a heartbeat from `member`.
-    pub fn hear(&self, member: MemberId, at: Moment) {
-        self.heard.lock().insert(member, at);
+    pub fn record_heartbeat(&self, member: MemberId, received_at: MonotonicTime) {
+        self.last_heartbeats.lock().insert(member, received_at);
     }
 
-    /// Returns this node and the members that sent a heartbeat in the last `within`.
-    pub fn present(&self, within: Duration) -> BTreeSet<MemberId> {
-        let (now, heard) = (time::now(), self.heard.lock());
-        let present = heard.iter().filter(|(_, at)| now.since(**at) < within).map(|(member, _)| *member);
-        present.chain([self.member]).collect()
+    /// Returns this node and the members that sent a heartbeat in the last `window`.
+    pub fn reachable_members(&self, window: Duration) -> BTreeSet<MemberId> {
+        let (now, last_heartbeats) = (time::now(), self.last_heartbeats.lock());
+        let reachable = last_heartbeats
+            .iter()
+            .filter(|(_, received_at)| now.since(**received_at) < window)
+            .map(|(member, _)| *member);
+        reachable.chain([self.member]).collect()
     }
 
     /// Returns the number of simulated failures so far.
@@ -150,19 +153,19 @@ impl Shared {
 
     /// Records an invalid admin token, at most once every ten seconds, so that a brute-force attempt cannot flood the
     /// event log.
-    pub fn tell_of_refusal(&self, from: String) {
+    pub fn record_auth_failure(&self, client_ip: String) {
         let now = time::now();
-        let mut last = self.last_refusal.lock();
-        if last.is_none_or(|last| now.since(last) >= REFUSALS_EVERY) {
+        let mut last = self.last_auth_failure.lock();
+        if last.is_none_or(|last| now.since(last) >= AUTH_FAILURE_LOG_INTERVAL) {
             *last = Some(now);
-            self.record(log::Level::Warn, EventKind::TokenRefused { from });
+            self.record(log::Level::Warn, EventKind::TokenRefused { from: client_ip });
         }
     }
 
     /// Records an event with the current term and state, and also writes it to the log.
-    pub fn record(&self, level: log::Level, what: EventKind) {
+    pub fn record(&self, level: log::Level, event: EventKind) {
         let view = self.view();
-        log::log!(level, "node {} term {} {}: {what}", self.node(), view.term, view.state);
-        self.events.push(view.term, view.state, what);
+        log::log!(level, "node {} term {} {}: {event}", self.node(), view.term, view.state);
+        self.events.push(view.term, view.state, event);
     }
 }

@@ -10,30 +10,32 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, OtherLevel, Purpose, Refusal, Welcome};
-use image_cloud_base::protocol::membership::Introduction;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::frame::{
+    self, ConnectionKind, HandshakeRejection, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, VersionMismatchError,
+};
+use image_cloud_base::protocol::membership::NodeInfo;
 use image_cloud_core::failure_detector::ProbeOutcome;
 use rustix::net::sockopt;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 
-use crate::transport::dns::{NoAddress, resolve, unanswered};
-use crate::transport::framing::{FrameReader, WireError, encode_frame, write_within};
+use crate::transport::dns::{ResolveError, pending_lookup_error, resolve};
+use crate::transport::framing::{FrameReader, WireError, encode_frame, write_with_timeout};
 use crate::transport::tls::{NodeTls, PeerStream};
 
 /// A failed connection attempt.
 #[derive(Debug, Error)]
 pub enum DialError {
     #[error(transparent)]
-    NoAddress(#[from] NoAddress),
+    NoAddress(#[from] ResolveError),
     #[error("{address} refuses connections: no node runs there")]
     Refused { address: Address },
     #[error("{address} did not answer within {} ms", .limit.as_millis())]
     Silent { address: Address, limit: Duration },
     #[error("{address}: {refusal}")]
-    Unwelcome { address: Address, refusal: Refusal },
+    Unwelcome { address: Address, refusal: HandshakeRejection },
     #[error("{address}: {error}")]
     Wire { address: Address, error: WireError },
 }
@@ -44,7 +46,8 @@ impl DialError {
         match self {
             // Both resolve once the membership has reached all nodes.
             DialError::Unwelcome {
-                refusal: Refusal::NotAMember { .. } | Refusal::AnotherIncarnation { .. }, ..
+                refusal: HandshakeRejection::NotAMember { .. } | HandshakeRejection::AnotherIncarnation { .. },
+                ..
             } => false,
             DialError::NoAddress(_) | DialError::Unwelcome { .. } => true,
             DialError::Wire { error, .. } => {
@@ -61,92 +64,102 @@ pub struct Connection {
     pub reader: FrameReader<ReadHalf<PeerStream>>,
     pub writer: WriteHalf<PeerStream>,
     /// The peer's identity, addresses and log position from the handshake.
-    pub introduction: Introduction,
+    pub introduction: NodeInfo,
 }
 
 /// The node to connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct DialTarget {
     pub node: NodeId,
     /// The expected incarnation; `None` accepts any.
     pub incarnation: Option<Incarnation>,
     /// The peer's node protocol address.
     pub address: Address,
     /// The cluster version to use on this connection.
-    pub level: Level,
+    pub level: ClusterVersion,
 }
 
 /// Time to wait for a connection attempt before also trying the host's next IP address.
-const NEXT_PLACE: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// How long sent data may remain unacknowledged before the connection is closed. By default, TCP would keep a
 /// connection broken by a power loss or a firewall open for many minutes, and after a long partition its backoff would
 /// delay the next retransmission by as long as the partition lasted.
-const UNHEARD_MS: u32 = 2_000;
+const TCP_USER_TIMEOUT_MS: u32 = 2_000;
 
 /// Connects and completes the handshake within `timeout`.
 ///
 /// `log_position` resolves to this node's current term and last log position. It must be polled only after the TLS
-/// handshake: see [`Confirmed::refusal`](image_cloud_core::membership::connection_policy::Confirmed::refusal).
+/// handshake: see [`Confirmed::check_stale_data`](image_cloud_core::membership::connection_policy::AckedPositions::check_stale_data).
 pub async fn dial(
     tls: &NodeTls,
-    me: MemberId,
-    to: Target,
-    purpose: Purpose,
-    limit: Duration,
-    end: impl Future<Output = (Term, LogPosition)>,
+    local_id: MemberId,
+    target: DialTarget,
+    purpose: ConnectionKind,
+    timeout: Duration,
+    log_position: impl Future<Output = (Term, LogPosition)>,
 ) -> Result<Connection, DialError> {
-    let address = to.address.clone();
-    match tokio::time::timeout(limit, greet(tls, me, to, purpose, limit, end)).await {
+    let address = target.address.clone();
+    match tokio::time::timeout(timeout, handshake(tls, local_id, target, purpose, timeout, log_position)).await {
         Ok(result) => result,
-        Err(_) => Err(unanswered(&address).map_or(DialError::Silent { address, limit }, DialError::NoAddress)),
+        Err(_) => {
+            Err(pending_lookup_error(&address)
+                .map_or(DialError::Silent { address, limit: timeout }, DialError::NoAddress))
+        }
     }
 }
 
-async fn greet(
+async fn handshake(
     tls: &NodeTls,
-    me: MemberId,
-    to: Target,
-    purpose: Purpose,
-    limit: Duration,
-    end: impl Future<Output = (Term, LogPosition)>,
+    local_id: MemberId,
+    target: DialTarget,
+    purpose: ConnectionKind,
+    timeout: Duration,
+    log_position: impl Future<Output = (Term, LogPosition)>,
 ) -> Result<Connection, DialError> {
-    let Target { node, incarnation, address, level } = to;
-    let wire = |error: WireError| DialError::Wire { address: address.clone(), error };
+    let DialTarget { node, incarnation, address, level: version } = target;
+    let wire_error = |error: WireError| DialError::Wire { address: address.clone(), error };
     let stream = connect(&address).await?;
-    stream.set_nodelay(true).map_err(|error| wire(error.into()))?;
-    sockopt::set_tcp_user_timeout(&stream, UNHEARD_MS).map_err(|error| wire(io::Error::from(error).into()))?;
-    let stream = tls.connect(node, stream).await.map_err(|error| wire(error.into()))?;
+    stream.set_nodelay(true).map_err(|error| wire_error(error.into()))?;
+    sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS)
+        .map_err(|error| wire_error(io::Error::from(error).into()))?;
+    let stream = tls.connect(node, stream).await.map_err(|error| wire_error(error.into()))?;
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = FrameReader::new(reader);
 
-    let mut opening = frame::preamble(level).to_vec();
-    let (term, last_log) = end.await;
-    let hello = Hello { member: me, to: node, incarnation, purpose, term, last_log };
-    opening.extend(encode_frame(&hello).map_err(|error| wire(error.into()))?);
-    write_within(&mut writer, &opening, limit).await.map_err(|error| wire(error.into()))?;
-    match reader.preamble().await.map_err(wire)? {
-        None => return Err(wire(WireError::Truncated)),
-        Some(theirs) if theirs == level => {}
-        Some(theirs) if theirs < level => return Err(wire(OtherLevel::TooOldThere { cluster: level }.into())),
-        Some(cluster) => return Err(wire(OtherLevel::TooOldHere { cluster }.into())),
+    let mut request = frame::preamble(version).to_vec();
+    let (term, last_log) = log_position.await;
+    let hello = Hello { member: local_id, to: node, incarnation, purpose, term, last_log };
+    request.extend(encode_frame(&hello).map_err(|error| wire_error(error.into()))?);
+    write_with_timeout(&mut writer, &request, timeout).await.map_err(|error| wire_error(error.into()))?;
+    match reader.preamble().await.map_err(wire_error)? {
+        None => return Err(wire_error(WireError::Truncated)),
+        Some(peer_version) if peer_version == version => {}
+        Some(peer_version) if peer_version < version => {
+            return Err(wire_error(VersionMismatchError::TooOldThere { cluster: version }.into()));
+        }
+        Some(cluster_version) => {
+            return Err(wire_error(VersionMismatchError::TooOldHere { cluster: cluster_version }.into()));
+        }
     }
-    match reader.message(HELLO_LIMIT_BYTES).await.map_err(wire)? {
-        Some(Welcome::Accepted(introduction)) => {
-            let here = introduction.member;
-            let asked = incarnation.map(|incarnation| MemberId { node, incarnation });
-            match asked.filter(|asked| *asked != here) {
-                _ if here.node != node => {
-                    Err(DialError::Unwelcome { address, refusal: Refusal::WrongNode { asked: node, here: here.node } })
-                }
-                Some(asked) => {
-                    Err(DialError::Unwelcome { address, refusal: Refusal::AnotherIncarnation { asked, here } })
-                }
+    match reader.message(MAX_HANDSHAKE_BYTES).await.map_err(wire_error)? {
+        Some(HelloResponse::Accepted(introduction)) => {
+            let actual = introduction.member;
+            let expected = incarnation.map(|incarnation| MemberId { node, incarnation });
+            match expected.filter(|expected| *expected != actual) {
+                _ if actual.node != node => Err(DialError::Unwelcome {
+                    address,
+                    refusal: HandshakeRejection::WrongNode { asked: node, here: actual.node },
+                }),
+                Some(expected) => Err(DialError::Unwelcome {
+                    address,
+                    refusal: HandshakeRejection::AnotherIncarnation { asked: expected, here: actual },
+                }),
                 None => Ok(Connection { reader, writer, introduction }),
             }
         }
-        Some(Welcome::Refused(refusal)) => Err(DialError::Unwelcome { address, refusal }),
-        None => Err(wire(WireError::Truncated)),
+        Some(HelloResponse::Refused(refusal)) => Err(DialError::Unwelcome { address, refusal }),
+        None => Err(wire_error(WireError::Truncated)),
     }
 }
 
@@ -154,23 +167,23 @@ async fn greet(
 /// when an attempt fails or is slow. If all fail, returns the first error, because the resolver sorts unreachable
 /// addresses last.
 async fn connect(address: &Address) -> Result<TcpStream, DialError> {
-    let mut places = resolve(address).await?.into_iter();
-    let (mut attempts, mut failed) = (FuturesUnordered::new(), None);
+    let mut socket_addrs = resolve(address).await?.into_iter();
+    let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
     loop {
-        match places.next() {
-            Some(place) => attempts.push(TcpStream::connect(place)),
+        match socket_addrs.next() {
+            Some(socket_addr) => attempts.push(TcpStream::connect(socket_addr)),
             None if attempts.is_empty() => break,
             None => {}
         }
         tokio::select! {
-            Some(outcome) = attempts.next() => match outcome {
+            Some(result) = attempts.next() => match result {
                 Ok(stream) => return Ok(stream),
-                Err(error) => failed = failed.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             },
-            () = tokio::time::sleep(NEXT_PLACE), if places.len() > 0 => {}
+            () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if socket_addrs.len() > 0 => {}
         }
     }
-    let error = failed.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into());
+    let error = first_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into());
     Err(match error.kind() {
         io::ErrorKind::ConnectionRefused => DialError::Refused { address: address.clone() },
         _ => DialError::Wire { address: address.clone(), error: error.into() },
@@ -178,8 +191,8 @@ async fn connect(address: &Address) -> Result<TcpStream, DialError> {
 }
 
 /// Checks whether `address` accepts TCP connections, without sending any data.
-pub async fn probe(address: &Address, limit: Duration) -> ProbeOutcome {
-    match tokio::time::timeout(limit, connect(address)).await {
+pub async fn probe(address: &Address, timeout: Duration) -> ProbeOutcome {
+    match tokio::time::timeout(timeout, connect(address)).await {
         Ok(Ok(_)) => ProbeOutcome::Connected,
         Ok(Err(DialError::Refused { .. })) => ProbeOutcome::Refused,
         Ok(Err(_)) | Err(_) => ProbeOutcome::NoAnswer,

@@ -11,68 +11,68 @@ use tokio::sync::watch;
 
 /// A failed DNS lookup.
 #[derive(Clone, Debug, Error)]
-#[error("{name} has no address: {why}")]
-pub struct NoAddress {
-    name: String,
-    why: String,
+#[error("{host} has no address: {reason}")]
+pub struct ResolveError {
+    host: String,
+    reason: String,
 }
 
-type Found = Result<Vec<SocketAddr>, NoAddress>;
-type LookUps = BTreeMap<Address, watch::Receiver<Option<Found>>>;
+type LookupResult = Result<Vec<SocketAddr>, ResolveError>;
+type PendingLookups = BTreeMap<Address, watch::Receiver<Option<LookupResult>>>;
 
 /// In-flight lookups. Concurrent lookups of the same name are deduplicated, so a hung resolver ties up one thread per
 /// name rather than one per attempt.
-static UNDER_WAY: Mutex<LookUps> = Mutex::new(BTreeMap::new());
+static PENDING_LOOKUPS: Mutex<PendingLookups> = Mutex::new(BTreeMap::new());
 
-fn under_way() -> MutexGuard<'static, LookUps> {
-    UNDER_WAY.lock()
+fn pending_lookups() -> MutexGuard<'static, PendingLookups> {
+    PENDING_LOOKUPS.lock()
 }
 
 /// Resolves an address, with the preferred result first. Blocks the calling thread, possibly for many seconds.
-pub fn look_up(address: &Address) -> Found {
-    match address.fixed() {
-        Some(fixed) => Ok(vec![fixed]),
+pub fn resolve_blocking(address: &Address) -> LookupResult {
+    match address.to_socket_addr() {
+        Some(socket_addr) => Ok(vec![socket_addr]),
         None => {
-            let found = (address.host(), address.port()).to_socket_addrs();
-            found.map(Iterator::collect).map_err(|error| no_address(address, &error))
+            let result = (address.host(), address.port()).to_socket_addrs();
+            result.map(Iterator::collect).map_err(|error| resolve_error(address, &error))
         }
     }
 }
 
-/// Async version of [`look_up`]. The caller is responsible for the timeout.
-pub async fn resolve(address: &Address) -> Found {
-    if let Some(fixed) = address.fixed() {
-        return Ok(vec![fixed]);
+/// Async version of [`resolve_blocking`]. The caller is responsible for the timeout.
+pub async fn resolve(address: &Address) -> LookupResult {
+    if let Some(socket_addr) = address.to_socket_addr() {
+        return Ok(vec![socket_addr]);
     }
-    let mut answer = begin(address).map_err(|error| no_address(address, &error))?;
-    let answered = answer.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
-    answered.unwrap_or_else(|| Err(no_address(address, &io::ErrorKind::Interrupted.into())))
+    let mut receiver = start_lookup(address).map_err(|error| resolve_error(address, &error))?;
+    let result = receiver.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+    result.unwrap_or_else(|| Err(resolve_error(address, &io::ErrorKind::Interrupted.into())))
 }
 
 /// Returns an error if `address` is still being resolved. Used to attribute a connect timeout to DNS.
-pub fn unanswered(address: &Address) -> Option<NoAddress> {
-    let is_asked = under_way().contains_key(address);
-    is_asked.then(|| NoAddress { name: address.host(), why: "the resolver has not answered yet".to_owned() })
+pub fn pending_lookup_error(address: &Address) -> Option<ResolveError> {
+    let is_pending = pending_lookups().contains_key(address);
+    is_pending.then(|| ResolveError { host: address.host(), reason: "the resolver has not answered yet".to_owned() })
 }
 
 /// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
 /// delay shutdown.
-fn begin(address: &Address) -> io::Result<watch::Receiver<Option<Found>>> {
-    let mut look_ups = under_way();
-    if let Some(answer) = look_ups.get(address) {
-        return Ok(answer.clone());
+fn start_lookup(address: &Address) -> io::Result<watch::Receiver<Option<LookupResult>>> {
+    let mut lookups = pending_lookups();
+    if let Some(receiver) = lookups.get(address) {
+        return Ok(receiver.clone());
     }
-    let (sender, answer) = watch::channel(None);
-    let asked = address.clone();
+    let (sender, receiver) = watch::channel(None);
+    let query = address.clone();
     std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
-        let found = look_up(&asked);
-        under_way().remove(&asked);
-        sender.send_replace(Some(found));
+        let result = resolve_blocking(&query);
+        pending_lookups().remove(&query);
+        sender.send_replace(Some(result));
     })?;
-    look_ups.insert(address.clone(), answer.clone());
-    Ok(answer)
+    lookups.insert(address.clone(), receiver.clone());
+    Ok(receiver)
 }
 
-fn no_address(address: &Address, error: &io::Error) -> NoAddress {
-    NoAddress { name: address.host(), why: error.to_string() }
+fn resolve_error(address: &Address, error: &io::Error) -> ResolveError {
+    ResolveError { host: address.host(), reason: error.to_string() }
 }

@@ -7,35 +7,35 @@ use tokio::sync::watch;
 /// While the gate is closed, the node sends nothing and ignores all inbound traffic, but its connections stay open.
 /// Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct Gate {
-    shut: Arc<watch::Sender<bool>>,
+pub struct NetworkGate {
+    closed: Arc<watch::Sender<bool>>,
 }
 
-impl Default for Gate {
+impl Default for NetworkGate {
     fn default() -> Self {
-        Gate { shut: Arc::new(watch::Sender::new(false)) }
+        NetworkGate { closed: Arc::new(watch::Sender::new(false)) }
     }
 }
 
-impl Gate {
+impl NetworkGate {
     /// Isolates the node from the network.
-    pub fn shut(&self) {
-        self.shut.send_replace(true);
+    pub fn close(&self) {
+        self.closed.send_replace(true);
     }
 
     /// Reconnects the node to the network.
     pub fn open(&self) {
-        self.shut.send_replace(false);
+        self.closed.send_replace(false);
     }
 
     /// Returns whether the node is isolated.
-    pub fn is_shut(&self) -> bool {
-        *self.shut.borrow()
+    pub fn is_closed(&self) -> bool {
+        *self.closed.borrow()
     }
 
     /// Waits until the gate is open.
-    pub async fn opened(&self) {
+    pub async fn wait_until_open(&self) {
         // `self` owns the sender, so this cannot fail.
-        let _ = self.shut.subscribe().wait_for(|shut| !*shut).await;
+        let _ = self.closed.subscribe().wait_for(|closed| !*closed).await;
     }
 }

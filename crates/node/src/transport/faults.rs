@@ -40,55 +40,55 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::network_faults::{FaultError, LinkFault};
-use image_cloud_base::time::{self, Moment};
-use image_cloud_core::network_faults::{self as core, Direction, Verdict};
+use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_core::network_faults::{self as core, DeliveryVerdict, Direction};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::transport::failure_gate::Gate;
+use crate::transport::failure_gate::NetworkGate;
 
 /// Maximum number of delayed frames per connection. Further frames are dropped, as in a router queue. Heartbeats at 20
 /// ms intervals fill it in 20 s, which is the maximum delay plus jitter.
-const DELAYED_FRAMES: usize = 1024;
+const MAX_DELAYED_FRAMES: usize = 1024;
 
 /// Maximum total size of the delayed frames per connection: two maximum-size frames.
-const DELAYED_BYTES: usize = 2 * LIMIT_BYTES;
+const MAX_DELAYED_BYTES: usize = 2 * MAX_MESSAGE_BYTES;
 
 /// Delay before a lost message is resent, simulating TCP retransmission.
-const RETRANSMISSION_PAUSE: Duration = Duration::from_millis(200);
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum number of times a message is sent before it is dropped permanently.
-const SENDINGS_LIMIT: u32 = 10;
+const MAX_TRANSMISSIONS: u32 = 10;
 
 /// Interval between checks for whether a link has healed.
-const HEAL_CHECK_PAUSE: Duration = Duration::from_millis(20);
+const HEAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The faults injected into a node's network links. Clones share the same state. With no active faults, a check costs
 /// one atomic load. Delay and loss affect only messages, while a cut also blocks new connections.
 #[derive(Clone, Debug)]
-pub struct Faults {
-    shared: Arc<Shared>,
+pub struct NetworkFaults {
+    shared: Arc<FaultState>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    any: AtomicBool,
-    core: Mutex<core::Faults>,
+struct FaultState {
+    has_faults: AtomicBool,
+    table: Mutex<core::LinkFaultTable>,
 }
 
-impl Faults {
+impl NetworkFaults {
     /// Creates a fault-free set of links to `peers`. `seed` determines message loss and jitter.
     pub fn new(peers: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
-        let core = Mutex::new(core::Faults::new(peers, seed));
-        Faults { shared: Arc::new(Shared { any: AtomicBool::new(false), core }) }
+        let table = Mutex::new(core::LinkFaultTable::new(peers, seed));
+        NetworkFaults { shared: Arc::new(FaultState { has_faults: AtomicBool::new(false), table }) }
     }
 
     /// Replaces the set of peers after a membership change. Remaining peers keep their faults.
-    pub fn know(&self, peers: impl IntoIterator<Item = NodeId>) {
-        let mut core = self.core();
-        core.know(peers);
-        self.shared.any.store(!core.standing().is_empty(), Ordering::Release);
+    pub fn set_peers(&self, peers: impl IntoIterator<Item = NodeId>) {
+        let mut table = self.lock_table();
+        table.set_peers(peers);
+        self.shared.has_faults.store(!table.active_faults().is_empty(), Ordering::Release);
     }
 
     /// Replaces all faults. An empty list heals every link.
@@ -96,109 +96,109 @@ impl Faults {
     /// # Errors
     /// Returns [`FaultError`] without changing anything if a fault is invalid.
     pub fn replace(&self, faults: &[LinkFault]) -> Result<(), FaultError> {
-        let mut core = self.core();
-        core.replace(faults)?;
-        self.shared.any.store(!core.standing().is_empty(), Ordering::Release);
+        let mut table = self.lock_table();
+        table.replace(faults)?;
+        self.shared.has_faults.store(!table.active_faults().is_empty(), Ordering::Release);
         Ok(())
     }
 
     /// Returns the active faults.
-    pub fn standing(&self) -> Vec<LinkFault> {
-        self.core().standing()
+    pub fn active_faults(&self) -> Vec<LinkFault> {
+        self.lock_table().active_faults()
     }
 
     /// Returns whether messages from `peer` must be dropped.
-    pub fn cut_in(&self, peer: NodeId) -> bool {
-        self.any() && self.core().cuts(peer, Direction::In)
+    pub fn is_inbound_cut(&self, peer: NodeId) -> bool {
+        self.has_faults() && self.lock_table().is_cut(peer, Direction::In)
     }
 
     /// Returns whether messages to `peer` must be dropped.
-    pub fn cut_out(&self, peer: NodeId) -> bool {
-        self.any() && self.core().cuts(peer, Direction::Out)
+    pub fn is_outbound_cut(&self, peer: NodeId) -> bool {
+        self.has_faults() && self.lock_table().is_cut(peer, Direction::Out)
     }
 
     /// Returns whether the link is cut in either direction, which blocks both new connections and request/response
     /// exchanges.
     pub fn is_cut(&self, peer: NodeId) -> bool {
-        self.cut_in(peer) || self.cut_out(peer)
+        self.is_inbound_cut(peer) || self.is_outbound_cut(peer)
     }
 
     /// Waits until the gate is open and the link to `peer` is not cut.
-    pub async fn healed(&self, gate: &Gate, peer: NodeId) {
-        while gate.is_shut() || self.is_cut(peer) {
-            tokio::time::sleep(HEAL_CHECK_PAUSE).await;
+    pub async fn wait_until_healed(&self, gate: &NetworkGate, peer: NodeId) {
+        while gate.is_closed() || self.is_cut(peer) {
+            tokio::time::sleep(HEAL_POLL_INTERVAL).await;
         }
     }
 
     /// Decides whether a message sent to `peer` at `now` is delivered, delayed or dropped.
-    pub(crate) fn verdict(&self, now: Moment, peer: NodeId) -> Verdict {
-        if self.any() { self.core().verdict(now, peer, Direction::Out) } else { Verdict::Pass }
+    pub(crate) fn verdict(&self, now: MonotonicTime, peer: NodeId) -> DeliveryVerdict {
+        if self.has_faults() { self.lock_table().verdict(now, peer, Direction::Out) } else { DeliveryVerdict::Pass }
     }
 
-    fn any(&self) -> bool {
-        self.shared.any.load(Ordering::Acquire)
+    fn has_faults(&self) -> bool {
+        self.shared.has_faults.load(Ordering::Acquire)
     }
 
-    fn core(&self) -> MutexGuard<'_, core::Faults> {
-        self.shared.core.lock()
+    fn lock_table(&self) -> MutexGuard<'_, core::LinkFaultTable> {
+        self.shared.table.lock()
     }
 }
 
 /// Applies link faults to a connection's outbound frames by passing, delaying or dropping each one. Preserves order, as
 /// TCP does.
 #[derive(Debug)]
-pub struct Outlet {
-    faults: Faults,
+pub struct FaultInjector {
+    faults: NetworkFaults,
     peer: NodeId,
-    delayed: VecDeque<(Moment, Vec<u8>)>,
-    bytes: usize,
+    delayed: VecDeque<(MonotonicTime, Vec<u8>)>,
+    delayed_bytes: usize,
 }
 
-impl Outlet {
-    pub fn new(faults: Faults, peer: NodeId) -> Self {
-        Outlet { faults, peer, delayed: VecDeque::new(), bytes: 0 }
+impl FaultInjector {
+    pub fn new(faults: NetworkFaults, peer: NodeId) -> Self {
+        FaultInjector { faults, peer, delayed: VecDeque::new(), delayed_bytes: 0 }
     }
 
-    /// Returns the frame if it should be written now. A delayed frame is returned later by [`due`](Self::due). A lost
+    /// Returns the frame if it should be written now. A delayed frame is returned later by [`next_delayed`](Self::next_delayed). A lost
     /// frame is retransmitted and therefore arrives late.
-    pub fn take(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
-        self.take_within(SENDINGS_LIMIT, frame)
+    pub fn submit(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
+        self.submit_with_attempts(MAX_TRANSMISSIONS, frame)
     }
 
-    /// Like [`take`](Self::take), but without retransmission. For frames that the next one supersedes, such as
+    /// Like [`submit`](Self::submit), but without retransmission. For frames that the next one supersedes, such as
     /// heartbeats.
-    pub fn take_once(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
-        self.take_within(1, frame)
+    pub fn submit_once(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
+        self.submit_with_attempts(1, frame)
     }
 
-    fn take_within(&mut self, sendings: u32, frame: Vec<u8>) -> Option<Vec<u8>> {
-        if self.delayed.is_empty() && !self.faults.any() {
+    fn submit_with_attempts(&mut self, max_attempts: u32, frame: Vec<u8>) -> Option<Vec<u8>> {
+        if self.delayed.is_empty() && !self.faults.has_faults() {
             return Some(frame);
         }
         let now = time::now();
-        let sent = (0..sendings).map(|before| now + RETRANSMISSION_PAUSE * before);
-        let mut verdicts = sent.map(|at| (at, self.faults.verdict(at, self.peer)));
-        let due = match verdicts.find(|(_, verdict)| *verdict != Verdict::Drop)? {
-            (at, Verdict::Pass) if at == now && self.delayed.is_empty() => return Some(frame),
-            (_, Verdict::Late { due }) => due,
-            (at, _) => at,
+        let send_times = (0..max_attempts).map(|attempt| now + RETRANSMISSION_DELAY * attempt);
+        let mut verdicts = send_times.map(|sent_at| (sent_at, self.faults.verdict(sent_at, self.peer)));
+        let due = match verdicts.find(|(_, verdict)| *verdict != DeliveryVerdict::Drop)? {
+            (sent_at, DeliveryVerdict::Pass) if sent_at == now && self.delayed.is_empty() => return Some(frame),
+            (_, DeliveryVerdict::Late { due }) => due,
+            (sent_at, _) => sent_at,
         };
-        if self.delayed.len() < DELAYED_FRAMES && self.bytes + frame.len() <= DELAYED_BYTES {
-            self.bytes += frame.len();
+        if self.delayed.len() < MAX_DELAYED_FRAMES && self.delayed_bytes + frame.len() <= MAX_DELAYED_BYTES {
+            self.delayed_bytes += frame.len();
             self.delayed.push_back((due, frame));
         }
         None
     }
 
     /// Waits until the next delayed frame is due and returns it. Never resolves while the queue is empty. Cancel safe.
-    pub async fn due(&mut self) -> Vec<u8> {
+    pub async fn next_delayed(&mut self) -> Vec<u8> {
         loop {
             let Some(due) = self.delayed.front().map(|(due, _)| *due) else { return std::future::pending().await };
             tokio::time::sleep(due.since(time::now())).await;
             if let Some((_, frame)) = self.delayed.pop_front() {
-                self.bytes -= frame.len();
+                self.delayed_bytes -= frame.len();
                 // Frames that are in flight when the link is cut are lost.
-                if !self.faults.cut_out(self.peer) {
+                if !self.faults.is_outbound_cut(self.peer) {
                     return frame;
                 }
             }
@@ -208,6 +208,6 @@ impl Outlet {
     /// Drops all delayed frames. Called when the connection closes.
     pub fn clear(&mut self) {
         self.delayed.clear();
-        self.bytes = 0;
+        self.delayed_bytes = 0;
     }
 }

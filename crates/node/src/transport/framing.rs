@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::codec::{self, CodecError, LIMIT_BYTES};
-use image_cloud_base::protocol::frame::{self, ForeignProtocol, OtherLevel, PREAMBLE_BYTES};
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::codec::{self, CodecError, MAX_MESSAGE_BYTES};
+use image_cloud_base::protocol::frame::{self, PREAMBLE_BYTES, UnknownProtocolError, VersionMismatchError};
+use image_cloud_base::time::{self, MonotonicTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -19,18 +19,18 @@ use crate::transport::tls_error::{HandshakeError, TlsFault};
 pub const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds for a single read. The buffer grows with the data received, not with the length prefix.
-const READ_STEP_BYTES: usize = 4 << 10;
-const READ_STEP_MAX_BYTES: usize = 64 << 10;
+const MIN_READ_BYTES: usize = 4 << 10;
+const MAX_READ_BYTES: usize = 64 << 10;
 
 /// A fatal error on a node protocol connection.
 #[derive(Debug, Error)]
 pub enum WireError {
     /// The peer does not use the node protocol.
     #[error(transparent)]
-    Foreign(#[from] ForeignProtocol),
+    Foreign(#[from] UnknownProtocolError),
     /// One of the two binaries does not support the cluster version.
     #[error(transparent)]
-    OtherLevel(#[from] OtherLevel),
+    OtherLevel(#[from] VersionMismatchError),
     #[error("a frame of {have} bytes was announced, the limit is {limit}")]
     TooLong {
         /// The length from the frame's prefix.
@@ -58,7 +58,7 @@ pub enum WireError {
 
 impl From<io::Error> for WireError {
     fn from(error: io::Error) -> Self {
-        TlsFault::of(&error).map_or_else(|| WireError::Io(error), WireError::Tls)
+        TlsFault::from_io_error(&error).map_or_else(|| WireError::Io(error), WireError::Tls)
     }
 }
 
@@ -77,24 +77,24 @@ pub struct FrameReader<R> {
     stream: R,
     buffer: Vec<u8>,
     /// Arrival time of the first byte of the incomplete frame.
-    begun: Option<Moment>,
+    frame_started_at: Option<MonotonicTime>,
     frame_timeout: Duration,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn new(stream: R) -> Self {
-        FrameReader { stream, buffer: Vec::new(), begun: None, frame_timeout: FRAME_TIMEOUT }
+        FrameReader { stream, buffer: Vec::new(), frame_started_at: None, frame_timeout: FRAME_TIMEOUT }
     }
 
     /// Overrides [`FRAME_TIMEOUT`].
     #[cfg(test)]
-    pub fn with_frame_timeout(mut self, limit: Duration) -> Self {
-        self.frame_timeout = limit;
+    pub fn with_frame_timeout(mut self, timeout: Duration) -> Self {
+        self.frame_timeout = timeout;
         self
     }
 
     /// Reads the preamble and returns its cluster version, or `None` on EOF before the first byte.
-    pub async fn preamble(&mut self) -> Result<Option<Level>, WireError> {
+    pub async fn preamble(&mut self) -> Result<Option<ClusterVersion>, WireError> {
         while self.buffer.len() < PREAMBLE_BYTES {
             if !self.fill(PREAMBLE_BYTES).await? {
                 return Ok(None);
@@ -103,7 +103,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let mut bytes = [0; PREAMBLE_BYTES];
         bytes.copy_from_slice(&self.buffer[..PREAMBLE_BYTES]);
         self.consume(PREAMBLE_BYTES);
-        Ok(Some(frame::level_of(bytes)?))
+        Ok(Some(frame::parse_preamble(bytes)?))
     }
 
     /// Reads the next message, which may be at most `limit` bytes long. Returns `None` on EOF at a frame boundary.
@@ -128,31 +128,31 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Performs one read toward a total of `needed` buffered bytes. Returns `false` on EOF with an empty buffer.
-    async fn fill(&mut self, target: usize) -> Result<bool, WireError> {
-        let room = (target - self.buffer.len()).clamp(READ_STEP_BYTES, READ_STEP_MAX_BYTES);
-        self.buffer.reserve(room);
-        let mut stream = (&mut self.stream).take(room as u64);
-        let read = match self.begun {
+    async fn fill(&mut self, needed: usize) -> Result<bool, WireError> {
+        let read_size = (needed - self.buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+        self.buffer.reserve(read_size);
+        let mut stream = (&mut self.stream).take(read_size as u64);
+        let n = match self.frame_started_at {
             None => stream.read_buf(&mut self.buffer).await?,
-            Some(begun) => {
-                let limit = self.frame_timeout + frame::time_on_the_way(target);
-                let left = limit.saturating_sub(time::now().since(begun));
-                tokio::time::timeout(left, stream.read_buf(&mut self.buffer))
+            Some(started_at) => {
+                let limit = self.frame_timeout + frame::max_transfer_time(needed);
+                let remaining = limit.saturating_sub(time::now().since(started_at));
+                tokio::time::timeout(remaining, stream.read_buf(&mut self.buffer))
                     .await
                     .map_err(|_| WireError::Slow { limit })??
             }
         };
-        if read == 0 {
+        if n == 0 {
             return if self.buffer.is_empty() { Ok(false) } else { Err(WireError::Truncated) };
         }
-        self.begun.get_or_insert_with(time::now);
+        self.frame_started_at.get_or_insert_with(time::now);
         Ok(true)
     }
 
     fn consume(&mut self, length: usize) {
         self.buffer.drain(..length);
-        self.buffer.shrink_to(READ_STEP_MAX_BYTES);
-        self.begun = if self.buffer.is_empty() { None } else { Some(time::now()) };
+        self.buffer.shrink_to(MAX_READ_BYTES);
+        self.frame_started_at = if self.buffer.is_empty() { None } else { Some(time::now()) };
     }
 
     #[cfg(test)]
@@ -163,7 +163,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads and discards all input until EOF.
     pub async fn discard(mut self) {
         let mut scratch = [0; 512];
-        while matches!(self.stream.read(&mut scratch).await, Ok(read) if read > 0) {}
+        while matches!(self.stream.read(&mut scratch).await, Ok(n) if n > 0) {}
     }
 }
 
@@ -175,7 +175,7 @@ pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = vec![0; 4];
     codec::encode_into(message, &mut frame)?;
     let length = frame.len() - 4;
-    debug_assert!(length <= LIMIT_BYTES);
+    debug_assert!(length <= MAX_MESSAGE_BYTES);
     frame[..4].copy_from_slice(&(length as u32).to_be_bytes());
     Ok(frame)
 }
@@ -185,12 +185,16 @@ pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
 ///
 /// # Errors
 /// Returns `TimedOut` or the socket error.
-pub async fn write_within<W: AsyncWrite + Unpin>(stream: &mut W, bytes: &[u8], limit: Duration) -> io::Result<()> {
+pub async fn write_with_timeout<W: AsyncWrite + Unpin>(
+    stream: &mut W,
+    bytes: &[u8],
+    timeout: Duration,
+) -> io::Result<()> {
     let write = async {
         stream.write_all(bytes).await?;
         stream.flush().await
     };
-    match tokio::time::timeout(limit, write).await {
+    match tokio::time::timeout(timeout, write).await {
         Ok(result) => result,
         Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the other side does not read")),
     }

@@ -5,35 +5,35 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::frame::NodeFrame;
 use tokio::sync::watch;
 
-use crate::transport::connector::Link;
+use crate::transport::connector::Connector;
 use crate::transport::dial::Connection;
-use crate::transport::failure_gate::Gate;
-use crate::transport::faults::Outlet;
-use crate::transport::framing::{encode_frame, write_within};
+use crate::transport::failure_gate::NetworkGate;
+use crate::transport::faults::FaultInjector;
+use crate::transport::framing::{encode_frame, write_with_timeout};
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs until the sender of `latest` is dropped.
-pub(crate) async fn run(mut link: Link, gate: Gate, mut latest: watch::Receiver<Option<Heartbeat>>) {
+pub(crate) async fn run(mut connector: Connector, gate: NetworkGate, mut latest: watch::Receiver<Option<Heartbeat>>) {
     while latest.has_changed().is_ok() {
-        gate.opened().await;
-        tokio::time::sleep(link.pause()).await;
-        if let Ok(connection) = link.connect().await {
-            stream(connection, &gate, link.outlet(), &mut latest).await;
+        gate.wait_until_open().await;
+        tokio::time::sleep(connector.retry_delay()).await;
+        if let Ok(connection) = connector.connect().await {
+            send_heartbeats(connection, &gate, connector.fault_injector(), &mut latest).await;
         }
     }
 }
 
 /// Sends heartbeats until the connection closes or the sender is dropped. Superseded heartbeats are skipped.
-async fn stream(
+async fn send_heartbeats(
     connection: Connection,
-    gate: &Gate,
-    mut outlet: Outlet,
+    gate: &NetworkGate,
+    mut injector: FaultInjector,
     latest: &mut watch::Receiver<Option<Heartbeat>>,
 ) {
     let Connection { mut reader, mut writer, .. } = connection;
@@ -45,16 +45,16 @@ async fn stream(
                     return;
                 }
                 let heartbeat = latest.borrow_and_update().clone();
-                let Some(heartbeat) = heartbeat.filter(|_| !gate.is_shut()) else { continue };
+                let Some(heartbeat) = heartbeat.filter(|_| !gate.is_closed()) else { continue };
                 let Ok(frame) = encode_frame(&NodeFrame::Heartbeat(heartbeat)) else { continue };
-                outlet.take_once(frame)
+                injector.submit_once(frame)
             }
-            delayed = outlet.due() => Some(delayed).filter(|_| !gate.is_shut()),
+            delayed = injector.next_delayed() => Some(delayed).filter(|_| !gate.is_closed()),
             // The peer never writes to this connection, so close it on any input or EOF.
-            _ = reader.message::<NodeFrame>(LIMIT_BYTES) => return,
+            _ = reader.message::<NodeFrame>(MAX_MESSAGE_BYTES) => return,
         };
         if let Some(frame) = frame
-            && write_within(&mut writer, &frame, WRITE_TIMEOUT).await.is_err()
+            && write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.is_err()
         {
             return;
         }

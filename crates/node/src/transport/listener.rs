@@ -12,43 +12,44 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::config::newest_level;
+use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
-use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::frame::{
-    self, HELLO_LIMIT_BYTES, Hello, NodeFrame, Opaque, OtherLevel, Purpose, Refusal, Welcome,
+    self, ConnectionKind, HandshakeRejection, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, NodeFrame, OpaqueBytes,
+    VersionMismatchError,
 };
-use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::membership::connection_policy::{Confirmed, Here, is_shut_out};
+use image_cloud_core::membership::connection_policy::{AckedPositions, AdmissionContext, should_disconnect};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::transport::faults::{Faults, Outlet};
-use crate::transport::framing::{FrameReader, WireError, encode_frame, write_within};
-use crate::transport::log_position::Logs;
-use crate::transport::rate_limited_log::Warnings;
-use crate::transport::tls::{Accepted, NodeTls, PeerStream};
-use crate::transport::{Gate, OwnStatus};
+use crate::transport::faults::{FaultInjector, NetworkFaults};
+use crate::transport::framing::{FrameReader, WireError, encode_frame, write_with_timeout};
+use crate::transport::log_position::LogStatus;
+use crate::transport::rate_limited_log::WarningLimiter;
+use crate::transport::tls::{AuthenticatedStream, NodeTls, PeerStream};
+use crate::transport::{MembershipStatus, NetworkGate};
 
 /// Maximum number of requests handled concurrently per connection. Further requests stay in the socket buffer.
-const REQUESTS_LIMIT: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// The connection is closed if writing a response takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay after a failed `accept`, e.g. when file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Handles messages from peers. Methods must not block.
-pub trait Inbound: Send + Sync + 'static {
+pub trait PeerMessageHandler: Send + Sync + 'static {
     fn heartbeat(&self, heartbeat: Heartbeat);
 
     /// Called when the current heartbeat connection from `member` closes.
@@ -66,22 +67,22 @@ pub trait Inbound: Send + Sync + 'static {
     fn raft(&self, from: MemberId, request: Vec<u8>) -> impl Future<Output = Vec<u8>> + Send;
 
     /// Handles a blob request.
-    fn kept(&self, from: MemberId, request: KeptRequest) -> impl Future<Output = KeptResponse> + Send;
+    fn kept(&self, from: MemberId, request: BlobRequest) -> impl Future<Output = BlobResponse> + Send;
 }
 
 #[derive(Clone, Debug)]
-pub struct ListenerSettings {
+pub struct ListenerConfig {
     pub me: MemberId,
     /// This node's addresses, advertised in the handshake.
-    pub place: Place,
+    pub place: MemberAddresses,
     /// All configured nodes, including this one. They are admitted until the first membership exists. Empty on a
     /// joining node that has no configured peers, which admits any node of the cluster.
     pub nodes: Vec<NodeId>,
     pub membership: watch::Receiver<Membership>,
     /// This node's status as reported by its peers. A node with stale data rejects all connections.
-    pub own_status: watch::Receiver<OwnStatus>,
+    pub own_status: watch::Receiver<MembershipStatus>,
     /// Source of this node's log position and the positions that peers have acknowledged.
-    pub logs: Arc<dyn Logs>,
+    pub logs: Arc<dyn LogStatus>,
     /// Maximum number of concurrent connections (default: 256). Further connections wait in the accept backlog.
     pub connections: usize,
     /// Handshake timeout, including TLS (default: 1 s).
@@ -95,162 +96,180 @@ type Writer = WriteHalf<PeerStream>;
 
 /// The reason an inbound connection was closed.
 #[derive(Debug, Error)]
-enum Closed {
+enum CloseReason {
     #[error(transparent)]
     Wire(#[from] WireError),
     #[error("it did not say who it is within {} ms", .0.as_millis())]
-    Mute(Duration),
+    HandshakeTimeout(Duration),
     #[error("this node's own Raft has not answered within {} ms", .0.as_millis())]
-    Stalled(Duration),
+    RaftStalled(Duration),
     #[error("{0}")]
-    Refused(Refusal),
-    #[error("it sent a {found} on its {purpose} connection")]
-    Misplaced { found: &'static str, purpose: Purpose },
+    Rejected(HandshakeRejection),
+    #[error("it sent a {frame_type} on its {purpose} connection")]
+    UnexpectedFrame { frame_type: &'static str, purpose: ConnectionKind },
     #[error("the link to node {0} is cut")]
-    Cut(NodeId),
+    LinkCut(NodeId),
     #[error("it is no member any more")]
-    ShutOut,
-    #[error("its heartbeat is in the name of {claimed}, its connection in the name of {greeted}")]
-    Impostor { claimed: MemberId, greeted: MemberId },
+    Evicted,
+    #[error("its heartbeat is in the name of {claimed}, its connection in the name of {authenticated}")]
+    IdentityMismatch { claimed: MemberId, authenticated: MemberId },
 }
 
 struct Listener<I> {
-    settings: ListenerSettings,
-    gate: Gate,
-    faults: Faults,
-    inbound: Arc<I>,
+    config: ListenerConfig,
+    gate: NetworkGate,
+    faults: NetworkFaults,
+    handler: Arc<I>,
     /// One slot per peer and purpose, so that a single peer cannot use up all connections. A new connection evicts the
     /// old one: the peer detects a lost connection first, so the newer one is the one in use.
-    seats: Mutex<BTreeMap<(MemberId, Purpose), Seat>>,
+    slots: Mutex<BTreeMap<(MemberId, ConnectionKind), ConnectionSlot>>,
     /// Warnings about authenticated peers. Unauthenticated ones are rate-limited separately so that they cannot crowd
     /// these out.
-    warnings: Warnings,
-    strangers: Warnings,
+    peer_warnings: WarningLimiter,
+    unauthenticated_warnings: WarningLimiter,
 }
 
 /// The current connection for a peer and purpose. Dropping the slot closes the connection.
-struct Seat {
-    number: u64,
-    _held: oneshot::Sender<()>,
+struct ConnectionSlot {
+    connection_id: u64,
+    _close_tx: oneshot::Sender<()>,
 }
 
 /// Accepts connections until the returned future is dropped. Spawns tasks on the tokio runtime that polls it.
-pub async fn serve<I: Inbound>(
+pub async fn serve<I: PeerMessageHandler>(
     socket: TcpListener,
-    settings: ListenerSettings,
-    gate: Gate,
-    faults: Faults,
-    inbound: Arc<I>,
+    config: ListenerConfig,
+    gate: NetworkGate,
+    faults: NetworkFaults,
+    handler: Arc<I>,
 ) {
-    let permits = Arc::new(Semaphore::new(settings.connections));
+    let permits = Arc::new(Semaphore::new(config.connections));
     let listener = Arc::new(Listener {
-        settings,
+        config,
         gate,
         faults,
-        inbound,
-        seats: Mutex::default(),
-        warnings: Warnings::default(),
-        strangers: Warnings::default(),
+        handler,
+        slots: Mutex::default(),
+        peer_warnings: WarningLimiter::default(),
+        unauthenticated_warnings: WarningLimiter::default(),
     });
     // Dropping the future drops this set, which aborts the tasks.
     let mut tasks = tokio::task::JoinSet::new();
-    for number in 0.. {
+    for connection_id in 0.. {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         while tasks.try_join_next().is_some() {}
         match socket.accept().await {
-            Ok((stream, from)) => {
+            Ok((stream, remote_addr)) => {
                 let listener = listener.clone();
                 tasks.spawn(async move {
-                    listener.connection(stream, from, number).await;
+                    listener.handle_connection(stream, remote_addr, connection_id).await;
                     drop(permit);
                 });
             }
             Err(error) => {
-                log::warn!("node {}: cannot accept a node connection: {error}", listener.settings.me.node);
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                log::warn!("node {}: cannot accept a node connection: {error}", listener.config.me.node);
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-impl<I: Inbound> Listener<I> {
-    async fn connection(&self, stream: TcpStream, from: SocketAddr, number: u64) {
-        let me = self.settings.me.node;
+impl<I: PeerMessageHandler> Listener<I> {
+    async fn handle_connection(&self, stream: TcpStream, remote_addr: SocketAddr, connection_id: u64) {
+        let local_id = self.config.me.node;
         if stream.set_nodelay(true).is_err() {
             return;
         }
-        if self.gate.is_shut() {
+        if self.gate.is_closed() {
             // During a simulated failure, accept the connection but never respond, even after recovery.
             return FrameReader::new(stream).discard().await;
         }
-        let began = time::now();
-        // Must be read before the TLS handshake: see `Confirmed::refusal`.
-        let confirmed = self.settings.logs.confirmed().await;
-        let Some(Accepted { stream, node }) = self.authenticate(stream, from).await else { return };
+        let start = time::now();
+        // Must be read before the TLS handshake: see `AckedPositions::check_stale_data`.
+        let confirmed = self.config.logs.confirmed().await;
+        let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
         let (reader, mut writer) = tokio::io::split(stream);
         let mut reader = FrameReader::new(reader);
-        let hello = match self.greet(node, &confirmed, began, &mut reader, &mut writer).await {
+        let hello = match self.handshake(node, &confirmed, start, &mut reader, &mut writer).await {
             Ok(Some(hello)) => hello,
             Ok(None) => return,
-            Err(_) if self.gate.is_shut() => return reader.discard().await,
+            Err(_) if self.gate.is_closed() => return reader.discard().await,
             // Over a cut link, the peer must not see anything, not even the connection closing.
-            Err(Closed::Cut(_)) => return reader.discard().await,
-            Err(why) => {
-                self.warnings.closed(me, from, why.to_string(), "a connection", &why);
+            Err(CloseReason::LinkCut(_)) => return reader.discard().await,
+            Err(reason) => {
+                self.peer_warnings.warn_closed(local_id, remote_addr, reason.to_string(), "a connection", &reason);
                 return;
             }
         };
         let key = (hello.member, hello.purpose);
-        let (held, replaced) = oneshot::channel();
-        self.seats().insert(key, Seat { number, _held: held });
-        let ended = tokio::select! {
-            ended = self.frames(&hello, reader, writer) => ended,
-            _ = replaced => Ok(()),
-            () = self.shut_out(&hello) => Err(Closed::ShutOut),
+        let (close_tx, close_rx) = oneshot::channel();
+        self.lock_slots().insert(key, ConnectionSlot { connection_id, _close_tx: close_tx });
+        let result = tokio::select! {
+            result = self.serve_frames(&hello, reader, writer) => result,
+            _ = close_rx => Ok(()),
+            () = self.wait_for_eviction(&hello) => Err(CloseReason::Evicted),
         };
-        match ended {
-            Ok(()) | Err(Closed::Wire(WireError::Io(_) | WireError::Truncated)) => {
-                verbose!("node {me}: node {} ended its {} connection", hello.member, hello.purpose);
+        match result {
+            Ok(()) | Err(CloseReason::Wire(WireError::Io(_) | WireError::Truncated)) => {
+                verbose!("node {local_id}: node {} ended its {} connection", hello.member, hello.purpose);
             }
-            Err(why) => {
-                let connection = format!("the {} connection of node {}", hello.purpose, hello.member);
-                self.warnings.closed(me, from, format!("{connection}: {why}"), &connection, &why);
+            Err(reason) => {
+                let description = format!("the {} connection of node {}", hello.purpose, hello.member);
+                self.peer_warnings.warn_closed(
+                    local_id,
+                    remote_addr,
+                    format!("{description}: {reason}"),
+                    &description,
+                    &reason,
+                );
             }
         }
-        let is_latest = self.leave(key, number);
+        let is_latest = self.release_slot(key, connection_id);
         // In a real partition, this node would not see the connection close either.
-        let is_deaf = self.gate.is_shut() || self.faults.is_cut(hello.member.node);
-        if hello.purpose == Purpose::Heartbeat && is_latest && !is_deaf {
-            self.inbound.closed(hello.member);
+        let is_isolated = self.gate.is_closed() || self.faults.is_cut(hello.member.node);
+        if hello.purpose == ConnectionKind::Heartbeat && is_latest && !is_isolated {
+            self.handler.closed(hello.member);
         }
     }
 
     /// Releases the slot. Returns `false` if a newer connection holds it, in which case this disconnect does not
     /// indicate a peer failure.
-    fn leave(&self, key: (MemberId, Purpose), number: u64) -> bool {
-        let mut seats = self.seats();
-        let is_latest = seats.get(&key).is_some_and(|seat| seat.number == number);
+    fn release_slot(&self, key: (MemberId, ConnectionKind), connection_id: u64) -> bool {
+        let mut slots = self.lock_slots();
+        let is_latest = slots.get(&key).is_some_and(|slot| slot.connection_id == connection_id);
         if is_latest {
-            seats.remove(&key);
+            slots.remove(&key);
         }
         is_latest
     }
 
-    fn seats(&self) -> MutexGuard<'_, BTreeMap<(MemberId, Purpose), Seat>> {
-        self.seats.lock()
+    fn lock_slots(&self) -> MutexGuard<'_, BTreeMap<(MemberId, ConnectionKind), ConnectionSlot>> {
+        self.slots.lock()
     }
 
     /// Performs the TLS handshake. Returns `None` if the peer is rejected, which is logged, or disconnects without
     /// sending data, as probes do.
-    async fn authenticate(&self, stream: TcpStream, from: SocketAddr) -> Option<Accepted> {
-        let (limit, me) = (self.settings.greeting_timeout, self.settings.me.node);
-        match tokio::time::timeout(limit, self.settings.tls.accept(stream)).await {
+    async fn authenticate(&self, stream: TcpStream, remote_addr: SocketAddr) -> Option<AuthenticatedStream> {
+        let (timeout, local_id) = (self.config.greeting_timeout, self.config.me.node);
+        match tokio::time::timeout(timeout, self.config.tls.accept(stream)).await {
             Ok(Ok(accepted)) => return accepted,
-            Ok(Err(refused)) => {
-                self.strangers.closed(me, from, refused.why.kind(), "a connection", &refused.why);
-                refused.leave(WRITE_TIMEOUT).await;
+            Ok(Err(rejected)) => {
+                self.unauthenticated_warnings.warn_closed(
+                    local_id,
+                    remote_addr,
+                    rejected.why.kind(),
+                    "a connection",
+                    &rejected.why,
+                );
+                rejected.close_gracefully(WRITE_TIMEOUT).await;
             }
-            Err(_) => self.strangers.closed(me, from, "mute".to_owned(), "a connection", &Closed::Mute(limit)),
+            Err(_) => self.unauthenticated_warnings.warn_closed(
+                local_id,
+                remote_addr,
+                "mute".to_owned(),
+                "a connection",
+                &CloseReason::HandshakeTimeout(timeout),
+            ),
         }
         None
     }
@@ -258,153 +277,170 @@ impl<I: Inbound> Listener<I> {
     /// Reads the preamble and hello, and responds with a preamble and welcome. Returns `None` if the peer disconnects
     /// without sending data or uses an older cluster version. In the latter case it is sent the current version and
     /// redials if it supports it.
-    async fn greet(
+    async fn handshake(
         &self,
-        certified: NodeId,
-        confirmed: &Confirmed,
-        began: Moment,
+        certified_id: NodeId,
+        confirmed: &AckedPositions,
+        start: MonotonicTime,
         reader: &mut Reader,
         writer: &mut Writer,
-    ) -> Result<Option<Hello>, Closed> {
-        let limit = self.settings.greeting_timeout;
-        let cluster = self.settings.logs.level();
+    ) -> Result<Option<Hello>, CloseReason> {
+        let timeout = self.config.greeting_timeout;
+        let cluster_version = self.config.logs.level();
         let hello = async {
-            let Some(level) = reader.preamble().await? else { return Ok(None) };
-            if (cluster..=newest_level()).contains(&level) {
-                return Ok(reader.message::<Hello>(HELLO_LIMIT_BYTES).await?.map(|hello| (level, hello)));
+            let Some(version) = reader.preamble().await? else { return Ok(None) };
+            if (cluster_version..=max_supported_version()).contains(&version) {
+                return Ok(reader.message::<Hello>(MAX_HANDSHAKE_BYTES).await?.map(|hello| (version, hello)));
             }
-            write_within(writer, &frame::preamble(cluster), WRITE_TIMEOUT).await?;
-            if level < cluster { Ok(None) } else { Err(OtherLevel::TooOldHere { cluster: level }.into()) }
+            write_with_timeout(writer, &frame::preamble(cluster_version), WRITE_TIMEOUT).await?;
+            if version < cluster_version {
+                Ok(None)
+            } else {
+                Err(VersionMismatchError::TooOldHere { cluster: version }.into())
+            }
         };
-        let left = limit.saturating_sub(time::now().since(began));
-        let hello: Result<_, WireError> = tokio::time::timeout(left, hello).await.map_err(|_| Closed::Mute(limit))?;
-        let Some((level, hello)) = hello? else { return Ok(None) };
+        let remaining = timeout.saturating_sub(time::now().since(start));
+        let hello: Result<_, WireError> =
+            tokio::time::timeout(remaining, hello).await.map_err(|_| CloseReason::HandshakeTimeout(timeout))?;
+        let Some((version, hello)) = hello? else { return Ok(None) };
 
         if self.faults.is_cut(hello.member.node) {
-            return Err(Closed::Cut(hello.member.node));
+            return Err(CloseReason::LinkCut(hello.member.node));
         }
-        let refusal = self.refusal(&hello, certified, confirmed);
-        let last_log = async { self.settings.logs.end().await.1 };
-        let welcome = match &refusal {
-            None => Welcome::Accepted(Introduction {
-                member: self.settings.me,
-                place: self.settings.place.clone(),
-                last_log: tokio::time::timeout(limit, last_log).await.map_err(|_| Closed::Stalled(limit))?,
+        let rejection = self.check_admission(&hello, certified_id, confirmed);
+        let last_log = async { self.config.logs.end().await.1 };
+        let welcome = match &rejection {
+            None => HelloResponse::Accepted(NodeInfo {
+                member: self.config.me,
+                place: self.config.place.clone(),
+                last_log: tokio::time::timeout(timeout, last_log)
+                    .await
+                    .map_err(|_| CloseReason::RaftStalled(timeout))?,
             }),
-            Some(refusal) => Welcome::Refused(refusal.clone()),
+            Some(rejection) => HelloResponse::Refused(rejection.clone()),
         };
-        let mut answer = frame::preamble(level).to_vec();
-        answer.extend(encode_frame(&welcome).map_err(WireError::from)?);
-        write_within(writer, &answer, WRITE_TIMEOUT).await.map_err(WireError::from)?;
-        match refusal {
+        let mut response = frame::preamble(version).to_vec();
+        response.extend(encode_frame(&welcome).map_err(WireError::from)?);
+        write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(WireError::from)?;
+        match rejection {
             None => Ok(Some(hello)),
-            Some(refusal) => Err(Closed::Refused(refusal)),
+            Some(rejection) => Err(CloseReason::Rejected(rejection)),
         }
     }
 
-    fn refusal(&self, hello: &Hello, certified: NodeId, confirmed: &Confirmed) -> Option<Refusal> {
-        let ListenerSettings { me, nodes, membership, own_status, .. } = &self.settings;
-        let old_copy = own_status.borrow().old_copy();
-        Here { me: *me, nodes, membership: &membership.borrow(), confirmed, old_copy }.refusal(hello, certified)
+    fn check_admission(
+        &self,
+        hello: &Hello,
+        certified_id: NodeId,
+        confirmed: &AckedPositions,
+    ) -> Option<HandshakeRejection> {
+        let ListenerConfig { me, nodes, membership, own_status, .. } = &self.config;
+        let stale_data = own_status.borrow().stale_data();
+        AdmissionContext { me: *me, nodes, membership: &membership.borrow(), confirmed, old_copy: stale_data }
+            .check_handshake(hello, certified_id)
     }
 
     /// Resolves when the peer must be disconnected, either because it was removed or because this node's data is stale.
     /// A removed peer is notified when its next handshake is rejected.
-    async fn shut_out(&self, hello: &Hello) {
-        let (mut membership, mut own_status) = (self.settings.membership.clone(), self.settings.own_status.clone());
-        let removed = membership.wait_for(|membership| is_shut_out(membership, hello));
-        let old_copy = own_status.wait_for(|status| status.old_copy().is_some());
+    async fn wait_for_eviction(&self, hello: &Hello) {
+        let (mut membership, mut own_status) = (self.config.membership.clone(), self.config.own_status.clone());
+        let removed = membership.wait_for(|membership| should_disconnect(membership, hello));
+        let stale_data = own_status.wait_for(|status| status.stale_data().is_some());
         // A closed channel must not evict the peer by itself, because Raft stops on a node with stale data.
-        let is_out = tokio::select! { Ok(_) = removed => true, Ok(_) = old_copy => true, else => false };
-        if !is_out {
+        let is_evicted = tokio::select! { Ok(_) = removed => true, Ok(_) = stale_data => true, else => false };
+        if !is_evicted {
             std::future::pending::<()>().await;
         }
     }
 
     /// Handles frames until the peer closes the connection.
-    async fn frames(&self, hello: &Hello, mut reader: Reader, mut writer: Writer) -> Result<(), Closed> {
+    async fn serve_frames(&self, hello: &Hello, mut reader: Reader, mut writer: Writer) -> Result<(), CloseReason> {
         let peer = hello.member.node;
-        let mut outlet = Outlet::new(self.faults.clone(), peer);
-        let mut answers = FuturesUnordered::new();
+        let mut injector = FaultInjector::new(self.faults.clone(), peer);
+        let mut responses = FuturesUnordered::new();
         // Set when fault injection drops a request or response. The connection is closed once the fault is healed, so
         // that the peer retries.
-        let mut has_lost = false;
+        let mut has_dropped_frames = false;
         loop {
             let frame = tokio::select! {
-                frame = reader.message::<NodeFrame>(LIMIT_BYTES), if answers.len() < REQUESTS_LIMIT => {
+                frame = reader.message::<NodeFrame>(MAX_MESSAGE_BYTES), if responses.len() < MAX_CONCURRENT_REQUESTS => {
                     let Some(frame) = frame? else { return Ok(()) };
-                    if self.gate.is_shut() || self.faults.cut_in(peer) {
-                        has_lost |= is_request(&frame);
+                    if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
+                        has_dropped_frames |= is_request(&frame);
                         continue;
                     }
-                    if let Some(request) = self.take(hello, frame)? {
-                        answers.push(self.answer(hello.member, request));
+                    if let Some(request) = self.dispatch(hello, frame)? {
+                        responses.push(self.handle_request(hello.member, request));
                     }
                     continue;
                 }
-                () = self.faults.healed(&self.gate, peer), if has_lost => return Ok(()),
-                Some(answer) = answers.next() => {
-                    has_lost |= self.gate.is_shut() || self.faults.cut_out(peer);
-                    outlet.take(encode_frame(&answer).map_err(WireError::from)?)
+                () = self.faults.wait_until_healed(&self.gate, peer), if has_dropped_frames => return Ok(()),
+                Some(response) = responses.next() => {
+                    has_dropped_frames |= self.gate.is_closed() || self.faults.is_outbound_cut(peer);
+                    injector.submit(encode_frame(&response).map_err(WireError::from)?)
                 }
-                delayed = outlet.due() => Some(delayed),
+                delayed = injector.next_delayed() => Some(delayed),
             };
-            if let Some(frame) = frame.filter(|_| !self.gate.is_shut()) {
-                write_within(&mut writer, &frame, WRITE_TIMEOUT).await.map_err(WireError::from)?;
+            if let Some(frame) = frame.filter(|_| !self.gate.is_closed()) {
+                write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.map_err(WireError::from)?;
             }
         }
     }
 
     /// Passes a one-way message to the handler, or returns the request if the frame needs a response.
-    fn take(&self, hello: &Hello, frame: NodeFrame) -> Result<Option<Request>, Closed> {
+    fn dispatch(&self, hello: &Hello, frame: NodeFrame) -> Result<Option<InboundRequest>, CloseReason> {
         let purpose = hello.purpose;
         match (purpose, frame) {
-            (Purpose::Heartbeat, NodeFrame::Heartbeat(heartbeat)) if heartbeat.member == hello.member => {
-                self.inbound.heartbeat(heartbeat);
+            (ConnectionKind::Heartbeat, NodeFrame::Heartbeat(heartbeat)) if heartbeat.member == hello.member => {
+                self.handler.heartbeat(heartbeat);
                 Ok(None)
             }
-            (Purpose::Heartbeat, NodeFrame::Heartbeat(heartbeat)) => {
-                Err(Closed::Impostor { claimed: heartbeat.member, greeted: hello.member })
+            (ConnectionKind::Heartbeat, NodeFrame::Heartbeat(heartbeat)) => {
+                Err(CloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
             }
-            (Purpose::Control, NodeFrame::Election(message)) => {
-                self.inbound.election(hello.member, message);
+            (ConnectionKind::Control, NodeFrame::Election(message)) => {
+                self.handler.election(hello.member, message);
                 Ok(None)
             }
-            (Purpose::Control, NodeFrame::StateSync { id, request }) => Ok(Some(Request::StateSync { id, request })),
-            (Purpose::Control, NodeFrame::Change { id, request }) => {
-                Ok(Some(Request::Change { id, request: request.0 }))
+            (ConnectionKind::Control, NodeFrame::StateSync { id, request }) => {
+                Ok(Some(InboundRequest::StateSync { id, request }))
             }
-            (Purpose::Raft(_), NodeFrame::Raft { id, request }) => Ok(Some(Request::Raft { id, request: request.0 })),
-            (Purpose::Kept | Purpose::Pieces, NodeFrame::Kept { id, request }) => {
-                Ok(Some(Request::Kept { id, request }))
+            (ConnectionKind::Control, NodeFrame::Change { id, request }) => {
+                Ok(Some(InboundRequest::MembershipChange { id, request: request.0 }))
             }
-            (_, frame) => Err(Closed::Misplaced { found: name(&frame), purpose }),
+            (ConnectionKind::Raft(_), NodeFrame::Raft { id, request }) => {
+                Ok(Some(InboundRequest::Raft { id, request: request.0 }))
+            }
+            (ConnectionKind::Kept | ConnectionKind::Pieces, NodeFrame::Kept { id, request }) => {
+                Ok(Some(InboundRequest::Blob { id, request }))
+            }
+            (_, frame) => Err(CloseReason::UnexpectedFrame { frame_type: frame_type(&frame), purpose }),
         }
     }
 
-    async fn answer(&self, from: MemberId, request: Request) -> NodeFrame {
+    async fn handle_request(&self, from: MemberId, request: InboundRequest) -> NodeFrame {
         match request {
-            Request::StateSync { id, request } => {
-                NodeFrame::StateSyncResponse { id, response: self.inbound.state_sync(request).await }
+            InboundRequest::StateSync { id, request } => {
+                NodeFrame::StateSyncResponse { id, response: self.handler.state_sync(request).await }
             }
-            Request::Change { id, request } => {
-                NodeFrame::ChangeResponse { id, response: Opaque(self.inbound.change(request).await) }
+            InboundRequest::MembershipChange { id, request } => {
+                NodeFrame::ChangeResponse { id, response: OpaqueBytes(self.handler.change(request).await) }
             }
-            Request::Raft { id, request } => {
-                NodeFrame::RaftResponse { id, response: Opaque(self.inbound.raft(from, request).await) }
+            InboundRequest::Raft { id, request } => {
+                NodeFrame::RaftResponse { id, response: OpaqueBytes(self.handler.raft(from, request).await) }
             }
-            Request::Kept { id, request } => {
-                NodeFrame::KeptResponse { id, response: self.inbound.kept(from, request).await }
+            InboundRequest::Blob { id, request } => {
+                NodeFrame::KeptResponse { id, response: self.handler.kept(from, request).await }
             }
         }
     }
 }
 
-enum Request {
+enum InboundRequest {
     StateSync { id: u64, request: StateSync },
-    Change { id: u64, request: Vec<u8> },
+    MembershipChange { id: u64, request: Vec<u8> },
     Raft { id: u64, request: Vec<u8> },
-    Kept { id: u64, request: KeptRequest },
+    Blob { id: u64, request: BlobRequest },
 }
 
 /// Returns whether the frame expects a response.
@@ -415,7 +451,7 @@ fn is_request(frame: &NodeFrame) -> bool {
     )
 }
 
-fn name(frame: &NodeFrame) -> &'static str {
+fn frame_type(frame: &NodeFrame) -> &'static str {
     match frame {
         NodeFrame::Heartbeat(_) => "heartbeat",
         NodeFrame::Election(_) => "election message",

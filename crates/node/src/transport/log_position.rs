@@ -5,39 +5,39 @@ use std::fmt::Debug;
 
 use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, Term};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_core::membership::connection_policy::Confirmed;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_core::membership::connection_policy::AckedPositions;
 
-/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](Logs::confirmed) and
-/// [`end`](Logs::end) wait until Raft has started, so no handshake completes before then.
-pub trait Logs: Debug + Send + Sync + 'static {
+/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](LogStatus::confirmed) and
+/// [`end`](LogStatus::end) wait until Raft has started, so no handshake completes before then.
+pub trait LogStatus: Debug + Send + Sync + 'static {
     /// Returns the log positions that members have acknowledged. Empty unless this node is the leader.
-    fn confirmed(&self) -> BoxFuture<'_, Confirmed>;
+    fn confirmed(&self) -> BoxFuture<'_, AckedPositions>;
 
     /// Returns the current term and last log position. The values must be fresh: a stale position would look to the
     /// leader as if just-acknowledged entries had been lost.
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)>;
 
     /// Returns the cluster version as known to this node.
-    fn level(&self) -> Level;
+    fn level(&self) -> ClusterVersion;
 }
 
 /// Test stub for a follower with an empty log.
 #[cfg(test)]
 #[derive(Debug)]
-pub(crate) struct NoLogs;
+pub(crate) struct EmptyLog;
 
 #[cfg(test)]
-impl Logs for NoLogs {
-    fn confirmed(&self) -> BoxFuture<'_, Confirmed> {
-        Box::pin(async { Confirmed::default() })
+impl LogStatus for EmptyLog {
+    fn confirmed(&self) -> BoxFuture<'_, AckedPositions> {
+        Box::pin(async { AckedPositions::default() })
     }
 
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)> {
         Box::pin(async { Default::default() })
     }
 
-    fn level(&self) -> Level {
-        Level::OLDEST
+    fn level(&self) -> ClusterVersion {
+        ClusterVersion::OLDEST
     }
 }

@@ -1,5 +1,5 @@
 //! The node protocol transport. This module manages outbound connections, and `listener.rs` handles inbound ones. A
-//! node has one TLS connection per peer and [`Purpose`]. Connections needed by elections or by a new leader are opened
+//! node has one TLS connection per peer and [`ConnectionKind`]. Connections needed by elections or by a new leader are opened
 //! eagerly, and the rest on first use.
 
 pub mod dial;
@@ -30,36 +30,36 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::dial::{DialError, probe};
-pub use self::failure_gate::Gate;
-pub use self::faults::Faults;
-pub use self::peer_registry::OwnStatus;
-pub use self::rpc::CallError;
+pub use self::failure_gate::NetworkGate;
+pub use self::faults::NetworkFaults;
+pub use self::peer_registry::MembershipStatus;
+pub use self::rpc::RpcError;
 pub use self::tls::NodeTls;
 
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
-use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::frame::{Lane, NodeFrame, Opaque, Purpose};
-use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_base::protocol::frame::{ConnectionKind, NodeFrame, OpaqueBytes, RaftLane};
+use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::protocol::status::OldCopy;
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::protocol::status::StaleData;
+use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::failure_detector::ProbeOutcome;
 use image_cloud_core::membership::Membership;
-use image_cloud_core::network_faults::Verdict;
+use image_cloud_core::network_faults::DeliveryVerdict;
 
-use self::connector::{Caller, Link, Peer, Places};
-use self::dial::Target;
-use self::log_position::Logs;
-use self::peer_registry::Acquaintances;
-use self::rpc::{Outgoing, QUEUE_LIMIT};
+use self::connector::{Connector, Dialer, Peer, PeerAddresses};
+use self::dial::DialTarget;
+use self::log_position::LogStatus;
+use self::peer_registry::PeerRegistry;
+use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
 
-/// Heartbeat interval while the node is muted (see [`Links::set_silent`]). Heartbeats must not stop entirely, or two
+/// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two
 /// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
 /// elect a leader.
-const SILENT_HEARTBEAT_PAUSE: Duration = Duration::from_secs(1);
+const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Write timeout for a one-way message.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
@@ -67,9 +67,9 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 /// Connect timeout. It covers three round trips: TCP, TLS and the protocol handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Configuration for [`Links`].
+/// Configuration for [`PeerPool`].
 #[derive(Clone, Debug)]
-pub struct LinkSettings {
+pub struct TransportConfig {
     pub me: MemberId,
     /// The configured node protocol address of every other node. Used until the first membership exists, and then as a
     /// fallback when a member is unreachable at its registered address.
@@ -79,180 +79,185 @@ pub struct LinkSettings {
     /// This node's certificate, private key and trusted CA.
     pub tls: NodeTls,
     /// Source of this node's log position and the positions that other members have acknowledged.
-    pub logs: Arc<dyn Logs>,
+    pub logs: Arc<dyn LogStatus>,
 }
 
 /// A node's outbound connections. Clones share them, and they close when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Links {
-    shared: Arc<Shared>,
+pub struct PeerPool {
+    shared: Arc<PoolState>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    gate: Gate,
-    faults: Faults,
-    caller: Caller,
-    configured: BTreeMap<NodeId, Address>,
+struct PoolState {
+    gate: NetworkGate,
+    faults: NetworkFaults,
+    dialer: Dialer,
+    configured_addresses: BTreeMap<NodeId, Address>,
     heartbeat: watch::Sender<Option<Heartbeat>>,
     /// While muted, the time of muting or of the last heartbeat, whichever is later.
-    silent_since: Mutex<Option<Moment>>,
-    peers: RwLock<Peers>,
+    muted_since: Mutex<Option<MonotonicTime>>,
+    peers: RwLock<PeerTable>,
     next_id: AtomicU64,
 }
 
 /// Connections by member. While a node is being replaced, both of its incarnations are present.
 #[derive(Debug, Default)]
-struct Peers {
+struct PeerTable {
     /// Keys have no incarnation until the first membership exists.
-    connected: BTreeMap<Key, PeerConnections>,
+    connections: BTreeMap<PeerKey, PeerConnections>,
     /// The incarnation that receives messages addressed only by node ID.
-    named: BTreeMap<NodeId, Key>,
+    by_node: BTreeMap<NodeId, PeerKey>,
 }
 
-type Key = (NodeId, Option<Incarnation>);
+type PeerKey = (NodeId, Option<Incarnation>);
 
 /// The connections to one peer, which close on drop.
 #[derive(Debug)]
 struct PeerConnections {
     peer: Peer,
-    queues: BTreeMap<Purpose, mpsc::Sender<Outgoing>>,
+    queues: BTreeMap<ConnectionKind, mpsc::Sender<OutgoingFrame>>,
     /// The heartbeat task must be aborted, because its channel is shared by all peers. The other tasks exit when their
     /// queue closes.
-    beat: tokio::task::AbortHandle,
+    heartbeat_task: tokio::task::AbortHandle,
 }
 
 impl Drop for PeerConnections {
     fn drop(&mut self) {
-        self.beat.abort();
+        self.heartbeat_task.abort();
     }
 }
 
-impl Shared {
+impl PoolState {
     fn connect(&self, node: NodeId, incarnation: Option<Incarnation>, address: &Address) -> PeerConnections {
         let peer = Peer {
             node,
-            places: Arc::new(Places::new(address.clone(), self.configured.get(&node))),
+            addresses: Arc::new(PeerAddresses::new(address.clone(), self.configured_addresses.get(&node))),
             incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
         };
-        let link = |purpose| Link::new(&self.caller, &peer, purpose, self.faults.clone());
-        let beat = heartbeat::run(link(Purpose::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
-        let beat = tokio::spawn(beat).abort_handle();
+        let connector = |purpose| Connector::new(&self.dialer, &peer, purpose, self.faults.clone());
+        let heartbeat_task =
+            heartbeat::run(connector(ConnectionKind::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
+        let heartbeat_task = tokio::spawn(heartbeat_task).abort_handle();
         let mut queues = BTreeMap::new();
-        for purpose in
-            Lane::ALL.map(Purpose::Raft).into_iter().chain([Purpose::Control, Purpose::Kept, Purpose::Pieces])
-        {
-            let (sender, receiver) = mpsc::channel(QUEUE_LIMIT);
-            tokio::spawn(rpc::run(link(purpose), self.gate.clone(), receiver));
+        for purpose in RaftLane::ALL.map(ConnectionKind::Raft).into_iter().chain([
+            ConnectionKind::Control,
+            ConnectionKind::Kept,
+            ConnectionKind::Pieces,
+        ]) {
+            let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
+            tokio::spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
             queues.insert(purpose, sender);
         }
-        PeerConnections { peer, queues, beat }
+        PeerConnections { peer, queues, heartbeat_task }
     }
 
-    fn peers(&self) -> RwLockReadGuard<'_, Peers> {
+    fn peers(&self) -> RwLockReadGuard<'_, PeerTable> {
         self.peers.read()
     }
 }
 
-impl Links {
+impl PeerPool {
     /// Opens the connections to the configured nodes. Spawns tasks on the current tokio runtime.
-    pub fn open(settings: &LinkSettings, gate: Gate, faults: Faults) -> Links {
-        let LinkSettings { me, connect_timeout, .. } = *settings;
-        let (tls, logs) = (settings.tls.clone(), settings.logs.clone());
-        let caller = Caller { me, connect_timeout, tls, logs, acquaintances: Acquaintances::new(me) };
+    pub fn open(config: &TransportConfig, gate: NetworkGate, faults: NetworkFaults) -> PeerPool {
+        let TransportConfig { me: local_id, connect_timeout, .. } = *config;
+        let (tls, log_status) = (config.tls.clone(), config.logs.clone());
+        let dialer = Dialer { local_id, connect_timeout, tls, log_status, registry: PeerRegistry::new(local_id) };
         let (heartbeat, next_id) = (watch::Sender::new(None), AtomicU64::new(1));
-        let (silent_since, peers) = (Mutex::default(), RwLock::default());
-        let configured = settings.peers.clone();
-        let shared = Shared { gate, faults, caller, configured, heartbeat, silent_since, peers, next_id };
-        let keys = settings.peers.keys().map(|node| (*node, (*node, None)));
-        let connected =
-            settings.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
-        let peers = Peers { named: keys.collect(), connected: connected.collect() };
+        let (muted_since, peers) = (Mutex::default(), RwLock::default());
+        let configured_addresses = config.peers.clone();
+        let shared = PoolState { gate, faults, dialer, configured_addresses, heartbeat, muted_since, peers, next_id };
+        let keys = config.peers.keys().map(|node| (*node, (*node, None)));
+        let connections =
+            config.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
+        let peers = PeerTable { by_node: keys.collect(), connections: connections.collect() };
         *shared.peers.write() = peers;
-        Links { shared: Arc::new(shared) }
+        PeerPool { shared: Arc::new(shared) }
     }
 
     /// Applies a membership, whose members and addresses take precedence over the configured ones. Members with an
     /// unchanged address keep their connections. Spawns tasks on the current tokio runtime.
-    pub fn follow(&self, membership: &Membership) {
+    pub fn update_membership(&self, membership: &Membership) {
         if membership.is_empty() {
             return;
         }
         let shared = &self.shared;
-        let me = shared.caller.me;
+        let local_id = shared.dialer.local_id;
         let mut peers = shared.peers.write();
-        let mut before = std::mem::take(&mut peers.connected);
-        for (member, place) in membership.places.iter().filter(|(member, _)| **member != me) {
+        let mut previous = std::mem::take(&mut peers.connections);
+        for (member, addresses) in membership.places.iter().filter(|(member, _)| **member != local_id) {
             let key = (member.node, Some(member.incarnation));
-            let is_unmoved = |connected: &PeerConnections| *connected.peer.places.known() == place.peer;
-            let connected = match before.remove(&key).filter(is_unmoved) {
-                Some(connected) => connected,
+            let has_same_address = |entry: &PeerConnections| *entry.peer.addresses.registered() == addresses.peer;
+            let entry = match previous.remove(&key).filter(has_same_address) {
+                Some(entry) => entry,
                 None => {
                     // Connections opened before the first membership have no incarnation. Reuse them if they lead to
                     // this member.
                     let is_same_member =
-                        shared.caller.acquaintances.met(member.node).is_none_or(|(met, _)| met == *member);
-                    let unnamed =
-                        before.remove(&(member.node, None)).filter(|known| is_same_member && is_unmoved(known));
-                    let adopted = unnamed.filter(|known| known.peer.incarnation.set(member.incarnation).is_ok());
-                    adopted.unwrap_or_else(|| shared.connect(member.node, key.1, &place.peer))
+                        shared.dialer.registry.identity(member.node).is_none_or(|(last_seen, _)| last_seen == *member);
+                    let bootstrap_entry =
+                        previous.remove(&(member.node, None)).filter(|entry| is_same_member && has_same_address(entry));
+                    let adopted =
+                        bootstrap_entry.filter(|entry| entry.peer.incarnation.set(member.incarnation).is_ok());
+                    adopted.unwrap_or_else(|| shared.connect(member.node, key.1, &addresses.peer))
                 }
             };
-            peers.connected.insert(key, connected);
+            peers.connections.insert(key, entry);
         }
-        let name = |node: NodeId| membership.member_named(node).map(|member| (node, (node, Some(member.incarnation))));
-        peers.named = membership.nodes().into_iter().filter_map(name).collect();
-        shared.faults.know(membership.nodes().into_iter().filter(|node| *node != me.node));
+        let index_entry =
+            |node: NodeId| membership.resolve_member(node).map(|member| (node, (node, Some(member.incarnation))));
+        peers.by_node = membership.nodes().into_iter().filter_map(index_entry).collect();
+        shared.faults.set_peers(membership.nodes().into_iter().filter(|node| *node != local_id.node));
     }
 
     /// Performs only a handshake with the node at `address` and returns its identity.
     ///
     /// # Errors
     /// Fails if the node is unreachable, is not `to`, or does not support `version`.
-    pub async fn introduce(
+    pub async fn identify(
         &self,
         to: NodeId,
         address: Address,
-        level: Level,
-        limit: Duration,
-    ) -> Result<Introduction, DialError> {
-        let target = Target { node: to, incarnation: None, address, level };
-        let connection = self.shared.caller.greet(target, Purpose::Admission, limit).await?;
+        version: ClusterVersion,
+        timeout: Duration,
+    ) -> Result<NodeInfo, DialError> {
+        let target = DialTarget { node: to, incarnation: None, address, level: version };
+        let connection = self.shared.dialer.connect(target, ConnectionKind::Admission, timeout).await?;
         Ok(connection.introduction)
     }
 
     /// Returns the incarnation and addresses from the last successful handshake with `node`.
-    pub fn met(&self, node: NodeId) -> Option<(MemberId, Place)> {
-        self.shared.caller.acquaintances.met(node)
+    pub fn peer_identity(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
+        self.shared.dialer.registry.identity(node)
     }
 
     /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
-    pub fn problem(&self, node: NodeId) -> Option<String> {
-        self.shared.caller.acquaintances.problem(node)
+    pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
+        self.shared.dialer.registry.last_dial_error(node)
     }
 
     /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
     /// running on stale data.
-    pub fn lost(&self) -> watch::Receiver<BTreeSet<MemberId>> {
-        self.shared.caller.acquaintances.lost()
+    pub fn lost_members(&self) -> watch::Receiver<BTreeSet<MemberId>> {
+        self.shared.dialer.registry.lost_members()
     }
 
     /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
     /// stale data.
-    pub fn own_status(&self) -> watch::Receiver<OwnStatus> {
-        self.shared.caller.acquaintances.own_status()
+    pub fn membership_status(&self) -> watch::Receiver<MembershipStatus> {
+        self.shared.dialer.registry.membership_status()
     }
 
     /// Marks this node's data as stale, as detected by a previous run.
-    pub fn has_old_copy(&self, old_copy: OldCopy) {
-        self.shared.caller.acquaintances.told(OwnStatus::OldCopy(old_copy));
+    pub fn mark_stale(&self, stale_data: StaleData) {
+        self.shared.dialer.registry.report_status(MembershipStatus::OldCopy(stale_data));
     }
 
     /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.
     pub fn heartbeat(&self, heartbeat: Heartbeat) {
-        if let Some(since) = &mut *self.silent_since() {
+        if let Some(since) = &mut *self.lock_muted_since() {
             let now = time::now();
-            if now.since(*since) < SILENT_HEARTBEAT_PAUSE {
+            if now.since(*since) < MUTED_HEARTBEAT_INTERVAL {
                 return;
             }
             *since = now;
@@ -262,25 +267,29 @@ impl Links {
 
     /// Mutes or unmutes heartbeats. A muted node sends about one per second. A leader without a quorum mutes itself so
     /// that the other nodes can elect a new one. Other messages are unaffected.
-    pub fn set_silent(&self, is_silent: bool) {
-        *self.silent_since() = is_silent.then(time::now);
+    pub fn set_muted(&self, is_muted: bool) {
+        *self.lock_muted_since() = is_muted.then(time::now);
     }
 
-    fn silent_since(&self) -> MutexGuard<'_, Option<Moment>> {
-        self.shared.silent_since.lock()
+    fn lock_muted_since(&self) -> MutexGuard<'_, Option<MonotonicTime>> {
+        self.shared.muted_since.lock()
     }
 
     /// Queues an election message without waiting for delivery.
     ///
     /// # Errors
-    /// Returns [`CallError::Busy`], [`CallError::UnknownNode`] or [`CallError::TooLong`] if the message cannot be
+    /// Returns [`RpcError::Busy`], [`RpcError::UnknownNode`] or [`RpcError::TooLong`] if the message cannot be
     /// queued.
-    pub fn election(&self, to: NodeId, message: ElectionMessage) -> Result<(), CallError> {
-        if self.shared.gate.is_shut() {
+    pub fn election(&self, to: NodeId, message: ElectionMessage) -> Result<(), RpcError> {
+        if self.shared.gate.is_closed() {
             return Ok(());
         }
         let frame = framing::encode_frame(&NodeFrame::Election(message))?;
-        self.queue(To::Node(to), Purpose::Control, Outgoing { frame, waiter: None, limit: SEND_TIMEOUT })
+        self.enqueue(
+            Destination::Node(to),
+            ConnectionKind::Control,
+            OutgoingFrame { frame, waiter: None, timeout: SEND_TIMEOUT },
+        )
     }
 
     /// Requests the state that this node missed from a peer.
@@ -288,20 +297,28 @@ impl Links {
         &self,
         to: NodeId,
         request: StateSync,
-        limit: Duration,
-    ) -> Result<StateSyncResponse, CallError> {
-        match self.call(To::Node(to), Purpose::Control, |id| NodeFrame::StateSync { id, request }, limit).await? {
+        timeout: Duration,
+    ) -> Result<StateSyncResponse, RpcError> {
+        match self
+            .call(Destination::Node(to), ConnectionKind::Control, |id| NodeFrame::StateSync { id, request }, timeout)
+            .await?
+        {
             NodeFrame::StateSyncResponse { response, .. } => Ok(response),
-            _ => Err(CallError::WrongAnswer),
+            _ => Err(RpcError::WrongAnswer),
         }
     }
 
     /// Forwards a membership change to the leader. The request and response are JSON.
-    pub async fn change(&self, to: NodeId, request: Vec<u8>, limit: Duration) -> Result<Vec<u8>, CallError> {
-        let frame = |id| NodeFrame::Change { id, request: Opaque(request) };
-        match self.call(To::Node(to), Purpose::Control, frame, limit).await? {
+    pub async fn forward_membership_change(
+        &self,
+        to: NodeId,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RpcError> {
+        let frame = |id| NodeFrame::Change { id, request: OpaqueBytes(request) };
+        match self.call(Destination::Node(to), ConnectionKind::Control, frame, timeout).await? {
             NodeFrame::ChangeResponse { response, .. } => Ok(response.0),
-            _ => Err(CallError::WrongAnswer),
+            _ => Err(RpcError::WrongAnswer),
         }
     }
 
@@ -309,134 +326,140 @@ impl Links {
     pub async fn raft(
         &self,
         to: MemberId,
-        lane: Lane,
+        lane: RaftLane,
         request: Vec<u8>,
-        limit: Duration,
-    ) -> Result<Vec<u8>, CallError> {
-        let frame = |id| NodeFrame::Raft { id, request: Opaque(request) };
-        match self.call(To::Member(to), Purpose::Raft(lane), frame, limit).await? {
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RpcError> {
+        let frame = |id| NodeFrame::Raft { id, request: OpaqueBytes(request) };
+        match self.call(Destination::Member(to), ConnectionKind::Raft(lane), frame, timeout).await? {
             NodeFrame::RaftResponse { response, .. } => Ok(response.0),
-            _ => Err(CallError::WrongAnswer),
+            _ => Err(RpcError::WrongAnswer),
         }
     }
 
     /// Sends a blob request to a peer.
-    pub async fn kept(&self, to: MemberId, request: KeptRequest, limit: Duration) -> Result<KeptResponse, CallError> {
-        let purpose = if matches!(request, KeptRequest::Take(_)) { Purpose::Kept } else { Purpose::Pieces };
+    pub async fn blob_request(
+        &self,
+        to: MemberId,
+        request: BlobRequest,
+        timeout: Duration,
+    ) -> Result<BlobResponse, RpcError> {
+        let purpose =
+            if matches!(request, BlobRequest::Take(_)) { ConnectionKind::Kept } else { ConnectionKind::Pieces };
         let frame = |id| NodeFrame::Kept { id, request };
-        match self.call(To::Member(to), purpose, frame, limit).await? {
+        match self.call(Destination::Member(to), purpose, frame, timeout).await? {
             NodeFrame::KeptResponse { response, .. } => Ok(response),
-            _ => Err(CallError::WrongAnswer),
+            _ => Err(RpcError::WrongAnswer),
         }
     }
 
     /// Returns the addresses that `member` advertises, provided it was last reached at the advertised node protocol
     /// address.
-    pub fn found(&self, member: MemberId) -> Option<Place> {
-        let (met, place) = self.shared.caller.acquaintances.met(member.node)?;
+    pub fn verified_addresses(&self, member: MemberId) -> Option<MemberAddresses> {
+        let (last_seen, addresses) = self.shared.dialer.registry.identity(member.node)?;
         let peers = self.shared.peers();
-        let connected = peers.connected.get(&(member.node, Some(member.incarnation)))?;
-        (met == member && *connected.peer.places.last() == place.peer).then_some(place)
+        let entry = peers.connections.get(&(member.node, Some(member.incarnation)))?;
+        (last_seen == member && *entry.peer.addresses.last_reached() == addresses.peer).then_some(addresses)
     }
 
     /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
-    pub async fn probe(&self, to: NodeId, limit: Duration) -> ProbeOutcome {
+    pub async fn probe(&self, to: NodeId, timeout: Duration) -> ProbeOutcome {
         let address = {
             let peers = self.shared.peers();
-            let key = peers.key(To::Node(to));
-            peers.connected.get(&key).map(|connected| connected.peer.places.last().clone())
+            let key = peers.key(Destination::Node(to));
+            peers.connections.get(&key).map(|entry| entry.peer.addresses.last_reached().clone())
         };
         let Some(address) = address else { return ProbeOutcome::NoAnswer };
         let faults = &self.shared.faults;
         let now = time::now();
         let delay = match faults.verdict(now, to) {
-            _ if faults.is_cut(to) => limit,
-            Verdict::Drop => limit,
-            Verdict::Late { due } => due.since(now).min(limit),
-            Verdict::Pass => Duration::ZERO,
+            _ if faults.is_cut(to) => timeout,
+            DeliveryVerdict::Drop => timeout,
+            DeliveryVerdict::Late { due } => due.since(now).min(timeout),
+            DeliveryVerdict::Pass => Duration::ZERO,
         };
         tokio::time::sleep(delay).await;
-        match limit - delay {
+        match timeout - delay {
             Duration::ZERO => ProbeOutcome::NoAnswer,
-            left => probe(&address, left).await,
+            remaining => probe(&address, remaining).await,
         }
     }
 
-    pub fn faults(&self) -> &Faults {
+    pub fn faults(&self) -> &NetworkFaults {
         &self.shared.faults
     }
 
     async fn call(
         &self,
-        to: To,
-        purpose: Purpose,
+        to: Destination,
+        purpose: ConnectionKind,
         frame: impl FnOnce(u64) -> NodeFrame,
-        limit: Duration,
-    ) -> Result<NodeFrame, CallError> {
+        timeout: Duration,
+    ) -> Result<NodeFrame, RpcError> {
         let attempt = async {
-            let result = self.attempt(to, purpose, frame, limit).await;
-            if self.shared.gate.is_shut() || self.shared.faults.is_cut(to.node()) {
+            let result = self.call_once(to, purpose, frame, timeout).await;
+            if self.shared.gate.is_closed() || self.shared.faults.is_cut(to.node()) {
                 // Behave as if the peer were unresponsive. A fast error would leak information across a cut link or to
                 // a node that is simulating a failure. A response that arrived before the cut is discarded too.
-                self.shared.faults.healed(&self.shared.gate, to.node()).await;
-                return Err(CallError::Unreachable("the link was cut".to_owned()));
+                self.shared.faults.wait_until_healed(&self.shared.gate, to.node()).await;
+                return Err(RpcError::Unreachable("the link was cut".to_owned()));
             }
             result
         };
-        tokio::time::timeout(limit, attempt).await.unwrap_or(Err(CallError::Timeout(limit)))
+        tokio::time::timeout(timeout, attempt).await.unwrap_or(Err(RpcError::Timeout(timeout)))
     }
 
-    async fn attempt(
+    async fn call_once(
         &self,
-        to: To,
-        purpose: Purpose,
+        to: Destination,
+        purpose: ConnectionKind,
         frame: impl FnOnce(u64) -> NodeFrame,
-        limit: Duration,
-    ) -> Result<NodeFrame, CallError> {
+        timeout: Duration,
+    ) -> Result<NodeFrame, RpcError> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let frame = framing::encode_frame(&frame(id))?;
-        self.queue(to, purpose, Outgoing { frame, waiter: Some((id, sender)), limit })?;
+        self.enqueue(to, purpose, OutgoingFrame { frame, waiter: Some((id, sender)), timeout })?;
         match receiver.await {
-            Ok(result) => result.map_err(CallError::Unreachable),
-            Err(_) => Err(CallError::Unreachable("the message was dropped".to_owned())),
+            Ok(result) => result.map_err(RpcError::Unreachable),
+            Err(_) => Err(RpcError::Unreachable("the message was dropped".to_owned())),
         }
     }
 
-    fn queue(&self, to: To, purpose: Purpose, outgoing: Outgoing) -> Result<(), CallError> {
+    fn enqueue(&self, to: Destination, purpose: ConnectionKind, outgoing: OutgoingFrame) -> Result<(), RpcError> {
         let peers = self.shared.peers();
-        let connected = peers.connected.get(&peers.key(to)).ok_or(CallError::UnknownNode)?;
-        let queue = connected.queues.get(&purpose).ok_or(CallError::UnknownNode)?;
-        queue.try_send(outgoing).map_err(|_| CallError::Busy)
+        let entry = peers.connections.get(&peers.key(to)).ok_or(RpcError::UnknownNode)?;
+        let queue = entry.queues.get(&purpose).ok_or(RpcError::UnknownNode)?;
+        queue.try_send(outgoing).map_err(|_| RpcError::Busy)
     }
 }
 
 /// The destination of a message.
 #[derive(Clone, Copy, Debug)]
-enum To {
+enum Destination {
     /// The node's current incarnation.
     Node(NodeId),
     /// A specific incarnation.
     Member(MemberId),
 }
 
-impl To {
+impl Destination {
     fn node(self) -> NodeId {
         match self {
-            To::Node(node) => node,
-            To::Member(member) => member.node,
+            Destination::Node(node) => node,
+            Destination::Member(member) => member.node,
         }
     }
 }
 
-impl Peers {
+impl PeerTable {
     /// Returns the connection key for a destination. It has no incarnation until the first membership exists.
-    fn key(&self, to: To) -> Key {
+    fn key(&self, to: Destination) -> PeerKey {
         match to {
-            To::Node(node) => self.named.get(&node).copied().unwrap_or((node, None)),
-            To::Member(member) => {
+            Destination::Node(node) => self.by_node.get(&node).copied().unwrap_or((node, None)),
+            Destination::Member(member) => {
                 let key = (member.node, Some(member.incarnation));
-                if self.connected.contains_key(&key) { key } else { (member.node, None) }
+                if self.connections.contains_key(&key) { key } else { (member.node, None) }
             }
         }
     }

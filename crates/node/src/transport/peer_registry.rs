@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::frame::Refusal;
-use image_cloud_base::protocol::membership::Place;
-use image_cloud_base::protocol::status::OldCopy;
+use image_cloud_base::protocol::frame::HandshakeRejection;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::status::StaleData;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -16,62 +16,63 @@ use crate::transport::dial::{Connection, DialError};
 /// This node's membership status as reported by its peers. Variants are ordered by severity, and later ones override
 /// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OwnStatus {
+pub enum MembershipStatus {
     /// No peer has disputed this node's membership.
     #[default]
     Undisputed,
     /// A member does not recognize this incarnation, possibly because that member is lagging.
     Unknown,
     /// This node's data is stale: it lacks entries that the node previously acknowledged.
-    OldCopy(OldCopy),
+    OldCopy(StaleData),
     /// This incarnation was removed and can never rejoin.
     Removed,
 }
 
-impl OwnStatus {
-    pub fn old_copy(self) -> Option<OldCopy> {
-        if let OwnStatus::OldCopy(old_copy) = self { Some(old_copy) } else { None }
+impl MembershipStatus {
+    pub fn stale_data(self) -> Option<StaleData> {
+        if let MembershipStatus::OldCopy(stale_data) = self { Some(stale_data) } else { None }
     }
 }
 
 /// Handshake results, shared by all of a node's connectors.
 #[derive(Clone, Debug)]
-pub(crate) struct Acquaintances {
-    me: MemberId,
-    met: Arc<Mutex<BTreeMap<NodeId, (MemberId, Place)>>>,
+pub(crate) struct PeerRegistry {
+    local_id: MemberId,
+    identities: Arc<Mutex<BTreeMap<NodeId, (MemberId, MemberAddresses)>>>,
     /// The error from the last failed connection attempt to each node.
-    problems: Arc<Mutex<BTreeMap<NodeId, String>>>,
-    lost: watch::Sender<BTreeSet<MemberId>>,
-    own_status: watch::Sender<OwnStatus>,
+    dial_errors: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    lost_members: watch::Sender<BTreeSet<MemberId>>,
+    membership_status: watch::Sender<MembershipStatus>,
 }
 
-impl Acquaintances {
-    pub fn new(me: MemberId) -> Self {
-        Acquaintances {
-            me,
-            met: Arc::default(),
-            problems: Arc::default(),
-            lost: watch::Sender::default(),
-            own_status: watch::Sender::default(),
+impl PeerRegistry {
+    pub fn new(local_id: MemberId) -> Self {
+        PeerRegistry {
+            local_id,
+            identities: Arc::default(),
+            dial_errors: Arc::default(),
+            lost_members: watch::Sender::default(),
+            membership_status: watch::Sender::default(),
         }
     }
 
-    pub fn note(&self, node: NodeId, result: &Result<Connection, DialError>) {
+    pub fn record_handshake(&self, node: NodeId, result: &Result<Connection, DialError>) {
         match result {
             Ok(connection) => {
                 let member = connection.introduction.member;
-                let met = (member, connection.introduction.place.clone());
-                self.met.lock().insert(node, met);
-                self.lost.send_if_modified(|lost| lost.remove(&member));
+                let identity = (member, connection.introduction.place.clone());
+                self.identities.lock().insert(node, identity);
+                self.lost_members.send_if_modified(|lost| lost.remove(&member));
             }
             Err(DialError::Unwelcome { refusal, .. }) => match *refusal {
-                Refusal::NotAMember { .. } => self.told(OwnStatus::Unknown),
-                Refusal::Removed { .. } => self.told(OwnStatus::Removed),
-                Refusal::OldCopy { caller, has, had } if caller == self.me => {
-                    self.told(OwnStatus::OldCopy(OldCopy { has, had }));
+                HandshakeRejection::NotAMember { .. } => self.report_status(MembershipStatus::Unknown),
+                HandshakeRejection::Removed { .. } => self.report_status(MembershipStatus::Removed),
+                HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
+                    self.report_status(MembershipStatus::OldCopy(StaleData { has, had }));
                 }
-                Refusal::OldCopy { caller: member, .. } | Refusal::AnotherIncarnation { asked: member, .. } => {
-                    self.lost.send_if_modified(|lost| lost.insert(member));
+                HandshakeRejection::OldCopy { caller: member, .. }
+                | HandshakeRejection::AnotherIncarnation { asked: member, .. } => {
+                    self.lost_members.send_if_modified(|lost| lost.insert(member));
                 }
                 _ => {}
             },
@@ -80,42 +81,42 @@ impl Acquaintances {
     }
 
     /// Records a status reported by a peer, unless a more severe one is already recorded.
-    pub fn told(&self, status: OwnStatus) {
-        self.own_status.send_if_modified(|known| {
-            let is_news = status > *known;
-            *known = status.max(*known);
-            is_news
+    pub fn report_status(&self, status: MembershipStatus) {
+        self.membership_status.send_if_modified(|current| {
+            let changed = status > *current;
+            *current = status.max(*current);
+            changed
         });
     }
 
     /// Returns the incarnation and addresses from the last successful handshake with `node`.
-    pub fn met(&self, node: NodeId) -> Option<(MemberId, Place)> {
-        self.met.lock().get(&node).cloned()
+    pub fn identity(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
+        self.identities.lock().get(&node).cloned()
     }
 
     /// Records the result of opening the heartbeat connection to `node`.
-    pub fn note_problem(&self, node: NodeId, result: &Result<Connection, DialError>) {
-        let mut problems = self.problems.lock();
+    pub fn record_dial_result(&self, node: NodeId, result: &Result<Connection, DialError>) {
+        let mut dial_errors = self.dial_errors.lock();
         match result {
-            Ok(_) => problems.remove(&node),
-            Err(error) => problems.insert(node, error.to_string()),
+            Ok(_) => dial_errors.remove(&node),
+            Err(error) => dial_errors.insert(node, error.to_string()),
         };
     }
 
     /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
-    pub fn problem(&self, node: NodeId) -> Option<String> {
-        self.problems.lock().get(&node).cloned()
+    pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
+        self.dial_errors.lock().get(&node).cloned()
     }
 
     /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
     /// running on stale data.
-    pub fn lost(&self) -> watch::Receiver<BTreeSet<MemberId>> {
-        self.lost.subscribe()
+    pub fn lost_members(&self) -> watch::Receiver<BTreeSet<MemberId>> {
+        self.lost_members.subscribe()
     }
 
     /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
     /// stale data.
-    pub fn own_status(&self) -> watch::Receiver<OwnStatus> {
-        self.own_status.subscribe()
+    pub fn membership_status(&self) -> watch::Receiver<MembershipStatus> {
+        self.membership_status.subscribe()
     }
 }

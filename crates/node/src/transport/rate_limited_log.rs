@@ -7,55 +7,55 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::time::{self, Moment};
+use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
 
 /// How long repeats of a warning are suppressed. The next warning reports the suppressed count.
-const REPEAT_PAUSE: Duration = Duration::from_secs(10);
+const SUPPRESSION_WINDOW: Duration = Duration::from_secs(10);
 
-/// Maximum number of distinct warnings, by address and kind, per `REPEAT_PAUSE`. Further warnings are dropped.
-const KINDS_LIMIT: usize = 64;
+/// Maximum number of distinct warnings, by address and kind, per `SUPPRESSION_WINDOW`. Further warnings are dropped.
+const MAX_DISTINCT_WARNINGS: usize = 64;
 
 /// Tracks when each warning was last logged and how many repeats have been suppressed since.
 #[derive(Default)]
-pub(super) struct Warnings(Mutex<BTreeMap<(IpAddr, String), LoggedWarning>>);
+pub(super) struct WarningLimiter(Mutex<BTreeMap<(IpAddr, String), LoggedWarning>>);
 
 struct LoggedWarning {
-    at: Moment,
-    held_back: u64,
+    logged_at: MonotonicTime,
+    suppressed: u64,
 }
 
-impl Warnings {
+impl WarningLimiter {
     /// Logs that `node` closed an inbound connection. Warnings are deduplicated by remote IP address and `kind`.
-    pub fn closed(&self, node: NodeId, from: SocketAddr, kind: String, connection: &str, why: &dyn Display) {
-        match self.is_due(time::now(), from.ip(), kind) {
-            Some(0) => log::warn!("node {node}: closed {connection} from {from}: {why}"),
-            Some(held_back) => {
-                log::warn!("node {node}: closed {connection} from {from}: {why} (and {held_back} times before)");
+    pub fn warn_closed(&self, node: NodeId, remote: SocketAddr, kind: String, connection: &str, reason: &dyn Display) {
+        match self.check(time::now(), remote.ip(), kind) {
+            Some(0) => log::warn!("node {node}: closed {connection} from {remote}: {reason}"),
+            Some(suppressed) => {
+                log::warn!("node {node}: closed {connection} from {remote}: {reason} (and {suppressed} times before)");
             }
             None => {}
         }
     }
 
     /// Returns the number of suppressed repeats if the warning should be logged, or `None` to suppress it.
-    fn is_due(&self, now: Moment, from: IpAddr, kind: String) -> Option<u64> {
-        let mut all = self.0.lock();
-        let key = (from, kind);
-        if let Some(said) = all.get_mut(&key) {
-            if now.since(said.at) < REPEAT_PAUSE {
-                said.held_back += 1;
+    fn check(&self, now: MonotonicTime, remote: IpAddr, kind: String) -> Option<u64> {
+        let mut entries = self.0.lock();
+        let key = (remote, kind);
+        if let Some(entry) = entries.get_mut(&key) {
+            if now.since(entry.logged_at) < SUPPRESSION_WINDOW {
+                entry.suppressed += 1;
                 return None;
             }
-            said.at = now;
-            return Some(std::mem::take(&mut said.held_back));
+            entry.logged_at = now;
+            return Some(std::mem::take(&mut entry.suppressed));
         }
-        if all.len() >= KINDS_LIMIT {
-            all.retain(|_, said| now.since(said.at) < REPEAT_PAUSE);
+        if entries.len() >= MAX_DISTINCT_WARNINGS {
+            entries.retain(|_, entry| now.since(entry.logged_at) < SUPPRESSION_WINDOW);
         }
-        if all.len() >= KINDS_LIMIT {
+        if entries.len() >= MAX_DISTINCT_WARNINGS {
             return None;
         }
-        all.insert(key, LoggedWarning { at: now, held_back: 0 });
+        entries.insert(key, LoggedWarning { logged_at: now, suppressed: 0 });
         Some(0)
     }
 }
@@ -66,18 +66,18 @@ mod tests {
 
     /// Log volume and memory use stay bounded regardless of peer behavior.
     #[test]
-    fn a_repeated_warning_is_logged_once_and_then_counted() {
-        let warnings = Warnings::default();
+    fn repeated_warning_is_suppressed_and_counted() {
+        let limiter = WarningLimiter::default();
         let start = time::now();
         let peer = IpAddr::from([127, 0, 0, 1]);
-        let due =
-            |after_ms: u64, what: &str| warnings.is_due(start + Duration::from_millis(after_ms), peer, what.to_owned());
-        assert_eq!(due(0, "refused"), Some(0));
-        assert_eq!((due(40, "refused"), due(80, "refused")), (None, None));
-        assert_eq!(due(80, "mute"), Some(0), "a warning of another kind is logged at once");
-        assert_eq!(due(10_000, "refused"), Some(2));
-        let said = (0..1_000).filter(|number| due(10_001, &format!("kind {number}")).is_some()).count();
-        assert!(said < KINDS_LIMIT, "{said}");
-        assert_eq!(due(30_000, "later"), Some(0));
+        let check =
+            |after_ms: u64, kind: &str| limiter.check(start + Duration::from_millis(after_ms), peer, kind.to_owned());
+        assert_eq!(check(0, "refused"), Some(0));
+        assert_eq!((check(40, "refused"), check(80, "refused")), (None, None));
+        assert_eq!(check(80, "mute"), Some(0), "a warning of another kind is logged at once");
+        assert_eq!(check(10_000, "refused"), Some(2));
+        let logged = (0..1_000).filter(|i| check(10_001, &format!("kind {i}")).is_some()).count();
+        assert!(logged < MAX_DISTINCT_WARNINGS, "{logged}");
+        assert_eq!(check(30_000, "later"), Some(0));
     }
 }

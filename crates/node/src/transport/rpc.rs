@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::protocol::codec::{CodecError, LIMIT_BYTES};
-use image_cloud_base::protocol::frame::{NodeFrame, time_on_the_way};
+use image_cloud_base::protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
+use image_cloud_base::protocol::frame::{NodeFrame, max_transfer_time};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::transport::connector::Link;
+use crate::transport::connector::Connector;
 use crate::transport::dial::Connection;
-use crate::transport::failure_gate::Gate;
-use crate::transport::faults::Outlet;
-use crate::transport::framing::{WireError, write_within};
+use crate::transport::failure_gate::NetworkGate;
+use crate::transport::faults::FaultInjector;
+use crate::transport::framing::{WireError, write_with_timeout};
 
 /// Maximum number of messages queued per connection.
-pub(crate) const QUEUE_LIMIT: usize = 64;
+pub(crate) const SEND_QUEUE_CAPACITY: usize = 64;
 
 /// Minimum interval between checks for whether an eagerly opened connection can be reopened.
-const REOPEN_PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Write timeout for a frame delayed by fault injection, on top of its transfer time.
 const DELAYED_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,11 +26,11 @@ const DELAYED_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A message that was not delivered or a request that received no response. The peer may still have received it, except
 /// in the case of `UnknownNode`, `Busy` and `TooLong`.
 #[derive(Debug, Error)]
-pub enum CallError {
+pub enum RpcError {
     /// The node is not a member or, before the first membership, not in the configuration.
     #[error("there is no such node in the cluster")]
     UnknownNode,
-    #[error("{QUEUE_LIMIT} messages wait for this connection already")]
+    #[error("{SEND_QUEUE_CAPACITY} messages wait for this connection already")]
     Busy,
     /// There is no connection, or it closed before the response arrived.
     #[error("not connected: {0}")]
@@ -46,128 +46,128 @@ pub enum CallError {
 
 /// A frame queued for the peer. For a request, `waiter` holds its ID and response channel.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingFrame {
     pub frame: Vec<u8>,
-    pub waiter: Option<(u64, Waiter)>,
-    pub limit: Duration,
+    pub waiter: Option<(u64, ResponseSender)>,
+    pub timeout: Duration,
 }
 
-pub(crate) type Waiter = oneshot::Sender<Result<NodeFrame, String>>;
+pub(crate) type ResponseSender = oneshot::Sender<Result<NodeFrame, String>>;
 
 /// Runs until the sender of `queue` is dropped.
-pub(crate) async fn run(mut link: Link, gate: Gate, mut queue: mpsc::Receiver<Outgoing>) {
+pub(crate) async fn run(mut connector: Connector, gate: NetworkGate, mut queue: mpsc::Receiver<OutgoingFrame>) {
     let mut connection: Option<Connection> = None;
-    let mut waiters: BTreeMap<u64, Waiter> = BTreeMap::new();
-    let mut outlet = link.outlet();
+    let mut waiters: BTreeMap<u64, ResponseSender> = BTreeMap::new();
+    let mut injector = connector.fault_injector();
     // Set when fault injection drops a request or response. Real TCP would retransmit it or close the connection, so
     // close the connection once the fault is healed.
-    let mut has_lost = false;
+    let mut has_dropped_frames = false;
     loop {
         // Connections used by elections and by a new leader are opened eagerly, to keep handshakes out of the failover
         // path.
-        let waits_for_peer = connection.is_none() && link.purpose.is_kept_open();
-        if waits_for_peer && link.pause().is_zero() && !gate.is_shut() {
-            connection = link.connect().await.ok();
+        let needs_reconnect = connection.is_none() && connector.purpose.is_preconnected();
+        if needs_reconnect && connector.retry_delay().is_zero() && !gate.is_closed() {
+            connection = connector.connect().await.ok();
         }
-        let lost = tokio::select! {
-            () = tokio::time::sleep(link.pause().max(REOPEN_PAUSE)), if connection.is_none() && waits_for_peer => None,
+        let close_reason = tokio::select! {
+            () = tokio::time::sleep(connector.retry_delay().max(RECONNECT_POLL_INTERVAL)), if connection.is_none() && needs_reconnect => None,
             outgoing = queue.recv() => {
                 let Some(outgoing) = outgoing else { return };
-                has_lost |= outgoing.waiter.is_some() && link.faults.cut_out(link.to);
-                send(&mut link, &gate, &mut outlet, &mut connection, &mut waiters, outgoing).await
+                has_dropped_frames |= outgoing.waiter.is_some() && connector.faults.is_outbound_cut(connector.peer_id);
+                send(&mut connector, &gate, &mut injector, &mut connection, &mut waiters, outgoing).await
             }
-            () = link.faults.healed(&gate, link.to), if has_lost => Some("messages were lost".to_owned()),
-            delayed = outlet.due() => match &mut connection {
-                Some(connection) if !gate.is_shut() => {
-                    write(connection, &delayed, DELAYED_WRITE_TIMEOUT + time_on_the_way(delayed.len())).await
+            () = connector.faults.wait_until_healed(&gate, connector.peer_id), if has_dropped_frames => Some("messages were lost".to_owned()),
+            delayed = injector.next_delayed() => match &mut connection {
+                Some(connection) if !gate.is_closed() => {
+                    write(connection, &delayed, DELAYED_WRITE_TIMEOUT + max_transfer_time(delayed.len())).await
                 },
                 _ => None,
             },
-            answer = next_answer(&mut connection) => {
-                has_lost |= gate.is_shut() || link.faults.cut_in(link.to);
-                deliver(&link, &gate, &mut waiters, answer)
+            response = read_response(&mut connection) => {
+                has_dropped_frames |= gate.is_closed() || connector.faults.is_inbound_cut(connector.peer_id);
+                deliver_response(&connector, &gate, &mut waiters, response)
             }
         };
-        if let Some(why) = lost {
-            has_lost = false;
+        if let Some(reason) = close_reason {
+            has_dropped_frames = false;
             connection = None;
-            outlet.clear();
-            fail_all(&mut waiters, &why);
+            injector.clear();
+            fail_all(&mut waiters, &reason);
         }
     }
 }
 
 /// Reads the next frame from the peer. Never resolves while disconnected.
-async fn next_answer(connection: &mut Option<Connection>) -> Result<Option<NodeFrame>, WireError> {
+async fn read_response(connection: &mut Option<Connection>) -> Result<Option<NodeFrame>, WireError> {
     match connection {
-        Some(connection) => connection.reader.message(LIMIT_BYTES).await,
+        Some(connection) => connection.reader.message(MAX_MESSAGE_BYTES).await,
         None => std::future::pending().await,
     }
 }
 
 /// Sends a frame, unless fault injection delays or drops it. Returns the reason if the connection was lost.
 async fn send(
-    link: &mut Link,
-    gate: &Gate,
-    outlet: &mut Outlet,
+    connector: &mut Connector,
+    gate: &NetworkGate,
+    injector: &mut FaultInjector,
     connection: &mut Option<Connection>,
-    waiters: &mut BTreeMap<u64, Waiter>,
-    outgoing: Outgoing,
+    waiters: &mut BTreeMap<u64, ResponseSender>,
+    outgoing: OutgoingFrame,
 ) -> Option<String> {
     waiters.retain(|_, waiter| !waiter.is_closed());
-    let abandoned = outgoing.waiter.as_ref().is_some_and(|(_, waiter)| waiter.is_closed());
-    if gate.is_shut() || abandoned {
+    let is_abandoned = outgoing.waiter.as_ref().is_some_and(|(_, waiter)| waiter.is_closed());
+    if gate.is_closed() || is_abandoned {
         return None;
     }
-    if link.faults.cut_out(link.to) {
+    if connector.faults.is_outbound_cut(connector.peer_id) {
         // Let the caller time out, as it would if the response were lost.
         waiters.extend(outgoing.waiter);
         return None;
     }
     if connection.is_none() {
-        if !link.pause().is_zero() {
-            refuse(outgoing, "the last attempt failed just now");
+        if !connector.retry_delay().is_zero() {
+            fail_request(outgoing, "the last attempt failed just now");
             return None;
         }
-        match link.connect().await {
-            Ok(opened) => *connection = Some(opened),
+        match connector.connect().await {
+            Ok(new_connection) => *connection = Some(new_connection),
             Err(error) => {
-                refuse(outgoing, &error.to_string());
+                fail_request(outgoing, &error.to_string());
                 return None;
             }
         }
     }
     let Some(connection) = connection else { return None };
     waiters.extend(outgoing.waiter);
-    let frame = outlet.take(outgoing.frame)?;
-    write(connection, &frame, outgoing.limit).await
+    let frame = injector.submit(outgoing.frame)?;
+    write(connection, &frame, outgoing.timeout).await
 }
 
 /// Writes a frame. Returns the reason if the connection was lost.
-async fn write(connection: &mut Connection, frame: &[u8], limit: Duration) -> Option<String> {
-    write_within(&mut connection.writer, frame, limit).await.err().map(|error| error.to_string())
+async fn write(connection: &mut Connection, frame: &[u8], timeout: Duration) -> Option<String> {
+    write_with_timeout(&mut connection.writer, frame, timeout).await.err().map(|error| error.to_string())
 }
 
-fn refuse(outgoing: Outgoing, why: &str) {
+fn fail_request(outgoing: OutgoingFrame, reason: &str) {
     if let Some((_, waiter)) = outgoing.waiter {
         // The caller may have timed out and dropped the receiver.
-        let _ = waiter.send(Err(why.to_owned()));
+        let _ = waiter.send(Err(reason.to_owned()));
     }
 }
 
 /// Routes a response to the waiting caller. Returns the reason if the connection was lost.
-fn deliver(
-    link: &Link,
-    gate: &Gate,
-    waiters: &mut BTreeMap<u64, Waiter>,
-    answer: Result<Option<NodeFrame>, WireError>,
+fn deliver_response(
+    connector: &Connector,
+    gate: &NetworkGate,
+    waiters: &mut BTreeMap<u64, ResponseSender>,
+    response: Result<Option<NodeFrame>, WireError>,
 ) -> Option<String> {
-    let frame = match answer {
+    let frame = match response {
         Ok(Some(frame)) => frame,
         Ok(None) => return Some("the peer closed the connection".to_owned()),
         Err(error) => return Some(error.to_string()),
     };
-    if link.faults.cut_in(link.to) {
+    if connector.faults.is_inbound_cut(connector.peer_id) {
         return None;
     }
     let (NodeFrame::StateSyncResponse { id, .. }
@@ -177,14 +177,14 @@ fn deliver(
     else {
         return Some("the peer asks where it should answer".to_owned());
     };
-    if let Some(waiter) = waiters.remove(id).filter(|_| !gate.is_shut()) {
+    if let Some(waiter) = waiters.remove(id).filter(|_| !gate.is_closed()) {
         let _ = waiter.send(Ok(frame));
     }
     None
 }
 
-fn fail_all(waiters: &mut BTreeMap<u64, Waiter>, why: &str) {
+fn fail_all(waiters: &mut BTreeMap<u64, ResponseSender>, reason: &str) {
     for (_, waiter) in std::mem::take(waiters) {
-        let _ = waiter.send(Err(why.to_owned()));
+        let _ = waiter.send(Err(reason.to_owned()));
     }
 }

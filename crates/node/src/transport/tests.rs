@@ -5,50 +5,50 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::codec::LIMIT_BYTES;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, RoundId};
-use image_cloud_base::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, Lane, Purpose, Welcome};
-use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_base::protocol::frame::{self, ConnectionKind, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, RaftLane};
+use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
 use image_cloud_core::failure_detector::ProbeOutcome;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
-use super::dial::{DialError, Target, dial, probe};
+use super::dial::{DialError, DialTarget, dial, probe};
 use super::framing::{FrameReader, WireError, encode_frame};
-use super::log_position::{Logs, NoLogs};
-use super::tls::for_tests::{authority, tls_of};
-use super::tls::{Accepted, TlsFault};
-use super::{CallError, Faults, Gate, LinkSettings, Links, NodeTls};
+use super::log_position::{EmptyLog, LogStatus};
+use super::tls::test_util::{new_ca, node_tls};
+use super::tls::{AuthenticatedStream, TlsFault};
+use super::{NetworkFaults, NetworkGate, NodeTls, PeerPool, RpcError, TransportConfig};
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn member(node: u16) -> MemberId {
     MemberId { node: NodeId(node), incarnation: Incarnation(1) }
 }
 
-fn target(address: std::net::SocketAddr) -> Target {
-    Target { node: NodeId(2), incarnation: None, address: address.into(), level: Level::OLDEST }
+fn target(address: std::net::SocketAddr) -> DialTarget {
+    DialTarget { node: NodeId(2), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST }
 }
 
-fn links_to(address: std::net::SocketAddr) -> Links {
-    links_with(tls_of(&authority(), 1), address)
+fn open_pool(address: std::net::SocketAddr) -> PeerPool {
+    open_pool_with_tls(node_tls(&new_ca(), 1), address)
 }
 
-fn links_with(tls: NodeTls, address: std::net::SocketAddr) -> Links {
+fn open_pool_with_tls(tls: NodeTls, address: std::net::SocketAddr) -> PeerPool {
     let peers = BTreeMap::from([(NodeId(2), address.into())]);
-    let settings = LinkSettings { me: member(1), peers, connect_timeout: DEADLINE, tls, logs: Arc::new(NoLogs) };
-    Links::open(&settings, Gate::default(), Faults::new([NodeId(2)], 1))
+    let config = TransportConfig { me: member(1), peers, connect_timeout: TEST_TIMEOUT, tls, logs: Arc::new(EmptyLog) };
+    PeerPool::open(&config, NetworkGate::default(), NetworkFaults::new([NodeId(2)], 1))
 }
 
 #[tokio::test]
-async fn messages_survive_split_writes_and_cancelled_reads() {
+async fn messages_survive_split_writes_and_canceled_reads() {
     let (mut writer, reader) = tokio::io::duplex(64);
-    let messages: Vec<String> = (0..50).map(|number| "x".repeat(number * 7)).collect();
+    let messages: Vec<String> = (0..50).map(|i| "x".repeat(i * 7)).collect();
     let bytes: Vec<u8> = messages.iter().flat_map(|message| encode_frame(message).unwrap()).collect();
     tokio::spawn(async move {
-        for piece in bytes.chunks(3) {
-            writer.write_all(piece).await.unwrap();
+        for chunk in bytes.chunks(3) {
+            writer.write_all(chunk).await.unwrap();
             tokio::task::yield_now().await;
         }
     });
@@ -58,106 +58,108 @@ async fn messages_survive_split_writes_and_cancelled_reads() {
             // Cancel half of the reads. No data may be lost.
             tokio::select! {
                 biased;
-                message = reader.message::<String>(LIMIT_BYTES) => break message.unwrap().unwrap(),
+                message = reader.message::<String>(MAX_MESSAGE_BYTES) => break message.unwrap().unwrap(),
                 () = tokio::task::yield_now() => {}
             }
         };
         assert_eq!(&message, expected);
     }
-    assert!(reader.message::<String>(LIMIT_BYTES).await.unwrap().is_none());
+    assert!(reader.message::<String>(MAX_MESSAGE_BYTES).await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn an_announced_length_allocates_nothing() {
+async fn length_prefix_does_not_preallocate() {
     let (mut writer, reader) = tokio::io::duplex(64);
     let mut reader = FrameReader::new(reader);
-    writer.write_all(&(LIMIT_BYTES as u32).to_be_bytes()).await.unwrap();
+    writer.write_all(&(MAX_MESSAGE_BYTES as u32).to_be_bytes()).await.unwrap();
     writer.write_all(b"little").await.unwrap();
     drop(writer);
-    assert!(matches!(reader.message::<String>(LIMIT_BYTES).await, Err(WireError::Truncated)));
+    assert!(matches!(reader.message::<String>(MAX_MESSAGE_BYTES).await, Err(WireError::Truncated)));
     assert!(reader.capacity() <= 128 << 10, "{}", reader.capacity());
 }
 
 #[tokio::test]
-async fn a_frame_that_is_never_finished_is_given_up() {
+async fn incomplete_frame_times_out() {
     let (mut writer, reader) = tokio::io::duplex(64);
     writer.write_all(&[0, 0]).await.unwrap();
     let mut reader = FrameReader::new(reader).with_frame_timeout(Duration::from_millis(30));
-    assert!(matches!(reader.message::<String>(LIMIT_BYTES).await, Err(WireError::Slow { .. })));
+    assert!(matches!(reader.message::<String>(MAX_MESSAGE_BYTES).await, Err(WireError::Slow { .. })));
 }
 
 #[tokio::test]
-async fn calls_to_an_absent_peer_fail_at_once() {
-    let vacant = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    assert_eq!(probe(&vacant.into(), DEADLINE).await, ProbeOutcome::Refused);
-    let links = links_to(vacant);
-    let started = image_cloud_base::time::now();
+async fn calls_to_stopped_peer_fail_fast() {
+    let closed_port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    assert_eq!(probe(&closed_port.into(), TEST_TIMEOUT).await, ProbeOutcome::Refused);
+    let pool = open_pool(closed_port);
+    let start = image_cloud_base::time::now();
     for _ in 0..1_000 {
-        let answer = links.raft(member(2), Lane::Vote, vec![1], DEADLINE).await;
-        assert!(matches!(answer, Err(CallError::Unreachable(_))), "{answer:?}");
+        let result = pool.raft(member(2), RaftLane::Vote, vec![1], TEST_TIMEOUT).await;
+        assert!(matches!(result, Err(RpcError::Unreachable(_))), "{result:?}");
     }
-    assert!(image_cloud_base::time::now().since(started) < DEADLINE);
-    let unknown = links.raft(member(9), Lane::Vote, vec![1], DEADLINE).await;
-    assert!(matches!(unknown, Err(CallError::UnknownNode)), "{unknown:?}");
+    assert!(image_cloud_base::time::now().since(start) < TEST_TIMEOUT);
+    let unknown = pool.raft(member(9), RaftLane::Vote, vec![1], TEST_TIMEOUT).await;
+    assert!(matches!(unknown, Err(RpcError::UnknownNode)), "{unknown:?}");
 }
 
 /// This happens when two processes run as the same node and evict each other's connections.
 #[tokio::test]
-async fn a_peer_that_ends_each_connection_at_once_is_not_hammered() {
-    const KEPT_OPEN: usize = 5;
-    let fickle = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = fickle.local_addr().unwrap();
-    let (authority, mut welcome) = (authority(), frame::preamble(Level::OLDEST).to_vec());
+async fn reconnects_are_throttled_when_peer_closes_immediately() {
+    const EAGER_CONNECTIONS: usize = 5;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (ca, mut welcome) = (new_ca(), frame::preamble(ClusterVersion::OLDEST).to_vec());
     let introduction =
-        Introduction { member: member(2), place: Place::new(address, address), last_log: LogPosition::default() };
-    welcome.extend(encode_frame(&Welcome::Accepted(introduction)).unwrap());
-    let own = tls_of(&authority, 2);
-    let _links = links_with(tls_of(&authority, 1), address);
+        NodeInfo { member: member(2), place: MemberAddresses::new(address, address), last_log: LogPosition::default() };
+    welcome.extend(encode_frame(&HelloResponse::Accepted(introduction)).unwrap());
+    let server_tls = node_tls(&ca, 2);
+    let _pool = open_pool_with_tls(node_tls(&ca, 1), address);
 
     let mut connections = 0;
-    let letting_in = async {
+    let accept_loop = async {
         loop {
-            let (stream, _) = fickle.accept().await.unwrap();
-            let Ok(Some(Accepted { stream, .. })) = own.accept(stream).await else { panic!("no handshake") };
+            let (stream, _) = listener.accept().await.unwrap();
+            let Ok(Some(AuthenticatedStream { stream, .. })) = server_tls.accept(stream).await else {
+                panic!("no handshake")
+            };
             let (reader, mut writer) = tokio::io::split(stream);
             let mut reader = FrameReader::new(reader);
-            assert_eq!(reader.preamble().await.unwrap(), Some(Level::OLDEST));
-            reader.message::<Hello>(HELLO_LIMIT_BYTES).await.unwrap();
+            assert_eq!(reader.preamble().await.unwrap(), Some(ClusterVersion::OLDEST));
+            reader.message::<Hello>(MAX_HANDSHAKE_BYTES).await.unwrap();
             writer.write_all(&welcome).await.unwrap();
             writer.shutdown().await.unwrap();
             connections += 1;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(1), letting_in).await.is_err());
-    assert!((1..=10 * KEPT_OPEN).contains(&connections), "{connections} connections in a second");
+    assert!(tokio::time::timeout(Duration::from_secs(1), accept_loop).await.is_err());
+    assert!((1..=10 * EAGER_CONNECTIONS).contains(&connections), "{connections} connections in a second");
 }
 
 #[tokio::test]
-async fn a_peer_that_never_answers_costs_the_time_limit_and_a_bounded_queue() {
+async fn unresponsive_peer_times_out_and_queue_is_bounded() {
     // The socket listens but never accepts, so connections are established but never read.
-    let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = mute.local_addr().unwrap();
-    assert_eq!(probe(&address.into(), DEADLINE).await, ProbeOutcome::Connected);
-    let links = links_to(address);
-    let answer = links.raft(member(2), Lane::Append, vec![1], Duration::from_millis(50)).await;
-    assert!(matches!(answer, Err(CallError::Timeout(_))), "{answer:?}");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    assert_eq!(probe(&address.into(), TEST_TIMEOUT).await, ProbeOutcome::Connected);
+    let pool = open_pool(address);
+    let result = pool.raft(member(2), RaftLane::Append, vec![1], Duration::from_millis(50)).await;
+    assert!(matches!(result, Err(RpcError::Timeout(_))), "{result:?}");
 
     let message = ElectionMessage::Ok { round: RoundId { caller: NodeId(1), number: 1 } };
-    let refused = (0..1_000).filter(|_| links.election(NodeId(2), message.clone()).is_err()).count();
-    assert!(refused > 900, "only {refused} of 1000 were refused");
+    let rejected = (0..1_000).filter(|_| pool.election(NodeId(2), message.clone()).is_err()).count();
+    assert!(rejected > 900, "only {rejected} of 1000 were refused");
 }
 
 #[tokio::test]
-async fn an_unencrypted_answer_is_reported_as_such() {
-    let foreign = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = foreign.local_addr().unwrap();
+async fn plaintext_response_is_reported() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        let (mut stream, _) = foreign.accept().await.unwrap();
+        let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         FrameReader::new(stream).discard().await;
     });
-    let tls = tls_of(&authority(), 1);
-    match dial(&tls, member(1), target(address), Purpose::Control, DEADLINE, NoLogs.end()).await {
+    let tls = node_tls(&new_ca(), 1);
+    match dial(&tls, member(1), target(address), ConnectionKind::Control, TEST_TIMEOUT, EmptyLog.end()).await {
         Err(error @ DialError::Wire { error: WireError::Tls(TlsFault::Altered(_)), .. }) => {
             assert!(error.is_misconfiguration() && error.to_string().contains("no TLS"), "{error}");
         }
@@ -166,18 +168,22 @@ async fn an_unencrypted_answer_is_reported_as_such() {
 }
 
 #[tokio::test]
-async fn an_answer_of_another_protocol_or_level_is_reported_as_such() {
-    let foreign = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = foreign.local_addr().unwrap();
-    let authority = authority();
-    let (tls, other) = (tls_of(&authority, 1), tls_of(&authority, 2));
+async fn protocol_or_version_mismatch_is_reported() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let ca = new_ca();
+    let (tls, server_tls) = (node_tls(&ca, 1), node_tls(&ca, 2));
     tokio::spawn(async move {
-        for opening in
-            [&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], &frame::preamble(Level(99)), &frame::preamble(Level(6))]
-        {
-            let (stream, _) = foreign.accept().await.unwrap();
-            let Ok(Some(Accepted { mut stream, .. })) = other.accept(stream).await else { panic!("no handshake") };
-            stream.write_all(opening).await.unwrap();
+        for response in [
+            &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
+            &frame::preamble(ClusterVersion(99)),
+            &frame::preamble(ClusterVersion(6)),
+        ] {
+            let (stream, _) = listener.accept().await.unwrap();
+            let Ok(Some(AuthenticatedStream { mut stream, .. })) = server_tls.accept(stream).await else {
+                panic!("no handshake")
+            };
+            stream.write_all(response).await.unwrap();
             stream.flush().await.unwrap();
             // Closing with unread data would reset the connection before the response is read.
             let mut hello = [0; frame::PREAMBLE_BYTES];
@@ -185,7 +191,7 @@ async fn an_answer_of_another_protocol_or_level_is_reported_as_such() {
             tokio::spawn(FrameReader::new(stream).discard());
         }
     });
-    let call = || dial(&tls, member(1), target(address), Purpose::Control, DEADLINE, NoLogs.end());
+    let call = || dial(&tls, member(1), target(address), ConnectionKind::Control, TEST_TIMEOUT, EmptyLog.end());
     for expected in [
         "(its first bytes are \"HTTP\")",
         "the cluster works like a release of level 99",

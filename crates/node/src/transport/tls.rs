@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::transport::framing::FrameReader;
 pub use crate::transport::tls_error::{HandshakeError, TlsFault};
-use image_cloud_base::config::secrets::{Credentials, node_name, node_of_name};
+use image_cloud_base::config::secrets::{Credentials, node_name, parse_node_name};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::unix_millis;
 use parking_lot::RwLock;
@@ -37,16 +37,16 @@ pub type PeerStream = TlsStream<TcpStream>;
 #[derive(Clone)]
 pub struct NodeTls {
     cluster: Arc<str>,
-    parts: Arc<RwLock<Parts>>,
+    state: Arc<RwLock<TlsState>>,
 }
 
 /// The TLS state derived from the current credentials.
 #[derive(Clone)]
-struct Parts {
+struct TlsState {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
     /// Used to re-verify the client certificate on session resumption.
-    clients: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl fmt::Debug for NodeTls {
@@ -56,31 +56,31 @@ impl fmt::Debug for NodeTls {
 }
 
 /// An inbound connection with a verified client certificate.
-pub struct Accepted {
+pub struct AuthenticatedStream {
     pub stream: PeerStream,
     /// The node that the certificate identifies.
     pub node: NodeId,
 }
 
 /// An inbound connection that failed the TLS handshake.
-pub struct Refused {
+pub struct RejectedStream {
     pub why: HandshakeError,
     /// The socket, if the peer has yet to read the TLS alert.
     pub stream: Option<TcpStream>,
 }
 
-impl Refused {
+impl RejectedStream {
     /// Closes the connection after draining it, so that the peer can read the TLS alert. Closing a socket with unread
     /// data would reset the connection and discard the alert.
-    pub async fn leave(self, limit: Duration) {
+    pub async fn close_gracefully(self, timeout: Duration) {
         let Some(mut stream) = self.stream else { return };
-        let last_words = async {
+        let drain = async {
             if stream.shutdown().await.is_ok() {
                 FrameReader::new(stream).discard().await;
             }
         };
         // Drop the connection if the peer does not close its side in time.
-        let _ = tokio::time::timeout(limit, last_words).await;
+        let _ = tokio::time::timeout(timeout, drain).await;
     }
 }
 
@@ -94,26 +94,28 @@ impl NodeTls {
         let mut roots = RootCertStore::empty();
         roots.add(credentials.authority.clone())?;
         let roots = Arc::new(roots);
-        let invalid = |error: rustls::server::VerifierBuilderError| rustls::Error::General(error.to_string());
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
+        let to_tls_error = |error: rustls::server::VerifierBuilderError| rustls::Error::General(error.to_string());
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
         let cluster: Arc<str> = credentials.cluster.as_str().into();
-        let clients = ExplainingVerifier { cluster: cluster.clone(), inner: clients.build().map_err(invalid)? };
-        let clients: Arc<dyn ClientCertVerifier> = Arc::new(clients);
-        let servers = ExplainingVerifier { cluster: cluster.clone(), inner: servers.build().map_err(invalid)? };
+        let client_verifier =
+            DiagnosticVerifier { cluster: cluster.clone(), inner: client_verifier.build().map_err(to_tls_error)? };
+        let client_verifier: Arc<dyn ClientCertVerifier> = Arc::new(client_verifier);
+        let server_verifier =
+            DiagnosticVerifier { cluster: cluster.clone(), inner: server_verifier.build().map_err(to_tls_error)? };
         let chain = || vec![credentials.certificate.clone()];
 
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(clients.clone())
+            .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain(), credentials.key.clone_key())?;
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(servers))
+            .with_custom_certificate_verifier(Arc::new(server_verifier))
             .with_client_auth_cert(chain(), credentials.key.clone_key())?;
         let (connector, acceptor) = (TlsConnector::from(Arc::new(client)), TlsAcceptor::from(Arc::new(server)));
-        Ok(NodeTls { cluster, parts: Arc::new(RwLock::new(Parts { connector, acceptor, clients })) })
+        Ok(NodeTls { cluster, state: Arc::new(RwLock::new(TlsState { connector, acceptor, client_verifier })) })
     }
 
     /// Replaces the node's credentials for all future connections.
@@ -121,36 +123,36 @@ impl NodeTls {
     /// # Errors
     /// See [`new`](Self::new).
     pub fn renew(&self, credentials: &Credentials) -> Result<(), rustls::Error> {
-        let renewed = NodeTls::new(credentials)?.parts();
-        *self.parts.write() = renewed;
+        let renewed = NodeTls::new(credentials)?.state();
+        *self.state.write() = renewed;
         Ok(())
     }
 
-    fn parts(&self) -> Parts {
-        self.parts.read().clone()
+    fn state(&self) -> TlsState {
+        self.state.read().clone()
     }
 
     /// Performs the TLS handshake on an outbound connection. Fails if the peer is not node `to`.
     pub async fn connect(&self, to: NodeId, stream: TcpStream) -> Result<PeerStream, HandshakeError> {
         let name =
             ServerName::try_from(node_name(to, &self.cluster)).map_err(|error| TlsFault::Other(error.to_string()))?;
-        Ok(self.parts().connector.connect(name, stream).await?.into())
+        Ok(self.state().connector.connect(name, stream).await?.into())
     }
 
     /// Performs the TLS handshake on an inbound connection and identifies the peer. Returns `None` if the peer
     /// disconnects without sending data, as probes do.
-    pub async fn accept(&self, stream: TcpStream) -> Result<Option<Accepted>, Refused> {
-        let refused = |why: HandshakeError| Refused { why, stream: None };
-        let mut first = [0; 4];
-        let found = match stream.peek(&mut first).await {
+    pub async fn accept(&self, stream: TcpStream) -> Result<Option<AuthenticatedStream>, RejectedStream> {
+        let reject = |error: HandshakeError| RejectedStream { why: error, stream: None };
+        let mut buffer = [0; 4];
+        let prefix = match stream.peek(&mut buffer).await {
             Ok(0) => return Ok(None),
-            Ok(found) => &first[..found],
-            Err(error) => return Err(refused(error.into())),
+            Ok(n) => &buffer[..n],
+            Err(error) => return Err(reject(error.into())),
         };
-        if found[0] != HANDSHAKE_RECORD {
-            return Err(refused(TlsFault::Plain { found: found.to_vec() }.into()));
+        if prefix[0] != HANDSHAKE_RECORD {
+            return Err(reject(TlsFault::Plain { found: prefix.to_vec() }.into()));
         }
-        let Parts { acceptor, clients, .. } = self.parts();
+        let TlsState { acceptor, client_verifier, .. } = self.state();
         match acceptor.accept(stream).into_fallible().await {
             Ok(stream) => {
                 let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
@@ -160,46 +162,46 @@ impl NodeTls {
                     && stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed)
                 {
                     let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_millis()));
-                    let verified = clients.verify_client_cert(certificate, &[], now);
-                    verified.map_err(|error| refused(TlsFault::from(&error).into()))?;
+                    let result = client_verifier.verify_client_cert(certificate, &[], now);
+                    result.map_err(|error| reject(TlsFault::from(&error).into()))?;
                 }
-                match certificate.and_then(|certificate| self.named_node(certificate)) {
-                    Some(node) => Ok(Some(Accepted { stream: stream.into(), node })),
-                    None => Err(refused(TlsFault::NoNode.into())),
+                match certificate.and_then(|certificate| self.node_id_from_certificate(certificate)) {
+                    Some(node) => Ok(Some(AuthenticatedStream { stream: stream.into(), node })),
+                    None => Err(reject(TlsFault::NoNode.into())),
                 }
             }
-            Err((error, stream)) => Err(Refused { why: error.into(), stream: Some(stream) }),
+            Err((error, stream)) => Err(RejectedStream { why: error.into(), stream: Some(stream) }),
         }
     }
 
     /// Extracts the node ID from a certificate of this cluster.
-    fn named_node(&self, certificate: &CertificateDer<'_>) -> Option<NodeId> {
+    fn node_id_from_certificate(&self, certificate: &CertificateDer<'_>) -> Option<NodeId> {
         let certificate = EndEntityCert::try_from(certificate).ok()?;
-        let mut nodes = certificate.valid_dns_names().filter_map(node_of_name);
+        let mut nodes = certificate.valid_dns_names().filter_map(parse_node_name);
         nodes.find(|(_, cluster)| **cluster == *self.cluster).map(|(node, _)| node)
     }
 }
 
 /// Wraps a rustls verifier so that errors identify the cluster and node of a rejected certificate.
 #[derive(Debug)]
-struct ExplainingVerifier<V: ?Sized> {
+struct DiagnosticVerifier<V: ?Sized> {
     cluster: Arc<str>,
     inner: Arc<V>,
 }
 
-impl<V: ?Sized> ExplainingVerifier<V> {
-    fn explain(&self, certificate: &CertificateDer<'_>, error: rustls::Error) -> rustls::Error {
-        let rustls::Error::InvalidCertificate(refused) = &error else { return error };
+impl<V: ?Sized> DiagnosticVerifier<V> {
+    fn refine_error(&self, certificate: &CertificateDer<'_>, error: rustls::Error) -> rustls::Error {
+        let rustls::Error::InvalidCertificate(certificate_error) = &error else { return error };
         let Ok(certificate) = EndEntityCert::try_from(certificate) else { return error };
-        let named_node = certificate.valid_dns_names().find_map(node_of_name);
-        let fault = match (refused, named_node) {
-            (CertificateError::UnknownIssuer | CertificateError::BadSignature, Some((_, theirs)))
-                if *theirs != *self.cluster =>
+        let subject = certificate.valid_dns_names().find_map(parse_node_name);
+        let fault = match (certificate_error, subject) {
+            (CertificateError::UnknownIssuer | CertificateError::BadSignature, Some((_, peer_cluster)))
+                if *peer_cluster != *self.cluster =>
             {
-                TlsFault::OtherCluster { theirs: theirs.to_owned(), ours: self.cluster.as_ref().to_owned() }
+                TlsFault::OtherCluster { theirs: peer_cluster.to_owned(), ours: self.cluster.as_ref().to_owned() }
             }
-            (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, named_node) => {
-                TlsFault::OtherNode(named_node.map(|(node, _)| node).unwrap_or_default())
+            (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, subject) => {
+                TlsFault::OtherNode(subject.map(|(node, _)| node).unwrap_or_default())
             }
             _ => return error,
         };
@@ -207,7 +209,7 @@ impl<V: ?Sized> ExplainingVerifier<V> {
     }
 }
 
-impl ClientCertVerifier for ExplainingVerifier<dyn ClientCertVerifier> {
+impl ClientCertVerifier for DiagnosticVerifier<dyn ClientCertVerifier> {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }
@@ -218,8 +220,8 @@ impl ClientCertVerifier for ExplainingVerifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now);
-        verified.map_err(|error| self.explain(end_entity, error))
+        let result = self.inner.verify_client_cert(end_entity, intermediates, now);
+        result.map_err(|error| self.refine_error(end_entity, error))
     }
 
     fn verify_tls12_signature(
@@ -245,7 +247,7 @@ impl ClientCertVerifier for ExplainingVerifier<dyn ClientCertVerifier> {
     }
 }
 
-impl ServerCertVerifier for ExplainingVerifier<WebPkiServerVerifier> {
+impl ServerCertVerifier for DiagnosticVerifier<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -254,8 +256,8 @@ impl ServerCertVerifier for ExplainingVerifier<WebPkiServerVerifier> {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        verified.map_err(|error| self.explain(end_entity, error))
+        let result = self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        result.map_err(|error| self.refine_error(end_entity, error))
     }
 
     fn verify_tls12_signature(
@@ -282,31 +284,30 @@ impl ServerCertVerifier for ExplainingVerifier<WebPkiServerVerifier> {
 }
 
 #[cfg(test)]
-pub(crate) mod for_tests {
+pub(crate) mod test_util {
     //! In-memory certificates for tests.
 
-    use image_cloud_base::config::secrets::{Authority, Validity};
+    use image_cloud_base::config::secrets::{CertificateAuthority, Validity};
 
     use super::*;
 
-    pub(crate) fn now_s() -> u64 {
+    pub(crate) fn now_secs() -> u64 {
         unix_millis() / 1000
     }
 
-    pub(crate) fn authority() -> Authority {
-        Authority::fresh(Validity::of_authority(now_s())).unwrap()
+    pub(crate) fn new_ca() -> CertificateAuthority {
+        CertificateAuthority::generate(Validity::for_ca(now_secs())).unwrap()
     }
 
-    pub(crate) fn tls_of(authority: &Authority, node: u16) -> NodeTls {
-        tls_valid(authority, node, Validity::of_node(now_s()))
+    pub(crate) fn node_tls(ca: &CertificateAuthority, node: u16) -> NodeTls {
+        node_tls_with_validity(ca, node, Validity::for_node(now_secs()))
     }
 
-    pub(crate) fn tls_valid(authority: &Authority, node: u16, valid: Validity) -> NodeTls {
-        let issued = authority.issue(NodeId(node), &[], valid).unwrap();
+    pub(crate) fn node_tls_with_validity(ca: &CertificateAuthority, node: u16, validity: Validity) -> NodeTls {
+        let issued = ca.issue(NodeId(node), &[], validity).unwrap();
         // Load the certificate as of its validity period, so that tests can use expired ones.
         let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
-        let credentials =
-            Credentials::new(NodeId(node), authority.certificate_pem(), certificate, key, valid.from_s + 1);
+        let credentials = Credentials::new(NodeId(node), ca.certificate_pem(), certificate, key, validity.from_s + 1);
         NodeTls::new(&credentials.unwrap()).unwrap()
     }
 }

@@ -83,7 +83,7 @@ fn certificate_fault(error: &CertificateError) -> TlsFault {
 
 impl TlsFault {
     /// Extracts the TLS fault from an I/O error, if rustls caused it.
-    pub fn of(error: &io::Error) -> Option<TlsFault> {
+    pub fn from_io_error(error: &io::Error) -> Option<TlsFault> {
         let inner: &(dyn Error + 'static) = error.get_ref()?;
         inner.downcast_ref::<rustls::Error>().map(TlsFault::from)
     }
@@ -113,6 +113,6 @@ impl HandshakeError {
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
-        TlsFault::of(&error).map_or_else(|| HandshakeError::Io(error), HandshakeError::Fault)
+        TlsFault::from_io_error(&error).map_or_else(|| HandshakeError::Io(error), HandshakeError::Fault)
     }
 }

@@ -11,120 +11,134 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::KvOperation;
 
-use super::inference::Clues;
-use super::model::Model;
-use super::{Answer, Call, NEVER, NotLinearizable, Question, Told};
+use super::inference::ReadConstraints;
+use super::model::ReferenceStore;
+use super::{Call, KvRequest, KvResponse, LinearizabilityError, NEVER, ResponsePayload};
 
 /// Call counts for a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct HistorySummary {
     pub changes: usize,
-    pub refusals: usize,
+    pub rejections: usize,
     pub reads: usize,
     /// Number of indeterminate writes, and how many of them were applied.
     pub unknown: usize,
-    pub unknown_done: usize,
+    pub unknown_applied: usize,
 }
 
 /// Search budget: the maximum number of attempts to place an indeterminate write in a gap.
-const TRIES: usize = 1_000_000;
+const MAX_ATTEMPTS: usize = 1_000_000;
 
-struct Known<'a> {
+struct CompletedCall<'a> {
     call: &'a Call,
-    answer: &'a Answer,
+    response: &'a KvResponse,
 }
 
 /// A write whose outcome is unknown.
-struct Unknown<'a> {
+struct IndeterminateWrite<'a> {
     operations: &'a [KvOperation],
     keys: BTreeSet<Bytes>,
     /// Exclusive lower bound on the write's commit index: this entry was acknowledged before the call started.
-    behind: u64,
+    after_commit: u64,
     /// The revision that the write created, if known because a read returned a value that only this write puts.
-    made: Option<u64>,
-    used: bool,
+    revision: Option<u64>,
+    is_used: bool,
 }
 
 /// A dead end in the search, given the writes chosen so far.
 struct Conflict {
     /// The position reached in the completed calls.
-    at: usize,
-    why: NotLinearizable,
+    position: usize,
+    error: LinearizabilityError,
     /// The keys that caused the conflict. Any choice that leaves their history unchanged reaches the same conflict.
     keys: BTreeSet<Bytes>,
 }
 
 /// A write that failed to fill a gap.
-struct InVain {
+struct FailedCandidate {
     keys: BTreeSet<Bytes>,
     /// The write's keys, plus those of the resulting conflict.
-    to_blame: BTreeSet<Bytes>,
+    conflict_keys: BTreeSet<Bytes>,
 }
 
 struct Replay<'a> {
-    clues: Clues,
-    known: Vec<Known<'a>>,
-    unknown: Vec<Unknown<'a>>,
-    tries: usize,
+    constraints: ReadConstraints,
+    completed: Vec<CompletedCall<'a>>,
+    indeterminate: Vec<IndeterminateWrite<'a>>,
+    attempts: usize,
     /// Hashes of known dead-end states, indexed by revision and key set.
-    hopeless: BTreeMap<u64, BTreeMap<BTreeSet<Bytes>, HashSet<u64>>>,
+    nogoods: BTreeMap<u64, BTreeMap<BTreeSet<Bytes>, HashSet<u64>>>,
 }
 
 /// Checks whether a history is linearizable.
-pub fn check(history: &[Call]) -> Result<Summary, NotLinearizable> {
-    let behind = real_time(history)?;
-    let mut known: Vec<_> =
-        history.iter().filter_map(|call| call.answer.as_ref().map(|answer| Known { call, answer })).collect();
+pub fn check(history: &[Call]) -> Result<HistorySummary, LinearizabilityError> {
+    let lower_bounds = check_real_time_order(history)?;
+    let mut completed: Vec<_> = history
+        .iter()
+        .filter_map(|call| call.response.as_ref().map(|response| CompletedCall { call, response }))
+        .collect();
     // Order the writes within an entry by revision. A no-op write follows the change that created its revision. Reads
     // observe whole entries, so they come last.
-    known.sort_by_key(|Known { call, answer }| {
-        (answer.commit, call.question.is_a_read(), answer.revision, !answer.told.is_a_change())
+    completed.sort_by_key(|CompletedCall { call, response }| {
+        (response.commit, call.request.is_read(), response.revision, !response.payload.is_change())
     });
-    one_revision_in_each_place(&known)?;
-    let lost: Vec<_> = history
+    check_one_revision_per_commit(&completed)?;
+    let indeterminate_writes: Vec<_> = history
         .iter()
-        .zip(behind)
-        .filter_map(|(call, behind)| match &call.question {
-            Question::Write(operations) if call.answer.is_none() && !operations.is_empty() => {
-                Some((operations.as_slice(), behind))
+        .zip(lower_bounds)
+        .filter_map(|(call, after_commit)| match &call.request {
+            KvRequest::Write(operations) if call.response.is_none() && !operations.is_empty() => {
+                Some((operations.as_slice(), after_commit))
             }
             _ => None,
         })
         .collect();
-    let mut summary = Summary { unknown: lost.len(), ..Summary::default() };
-    for Known { call, answer } in &known {
-        match (call.question.is_a_read(), answer.told.is_a_change()) {
+    let mut summary = HistorySummary { unknown: indeterminate_writes.len(), ..HistorySummary::default() };
+    for CompletedCall { call, response } in &completed {
+        match (call.request.is_read(), response.payload.is_change()) {
             (true, _) => summary.reads += 1,
             (false, true) => summary.changes += 1,
-            (false, false) => summary.refusals += 1,
+            (false, false) => summary.rejections += 1,
         }
     }
-    let writes: Vec<_> = lost.iter().map(|(operations, _)| *operations).collect();
-    let clues = Clues::gather(known.iter().map(|known| (known.call, known.answer)), &writes);
-    let unknown = lost.into_iter().map(|(operations, behind)| {
+    let writes: Vec<_> = indeterminate_writes.iter().map(|(operations, _)| *operations).collect();
+    let constraints =
+        ReadConstraints::from_history(completed.iter().map(|completed| (completed.call, completed.response)), &writes);
+    let indeterminate = indeterminate_writes.into_iter().map(|(operations, after_commit)| {
         let keys = operations.iter().map(|operation| operation.key().clone()).collect();
-        Unknown { operations, keys, behind, made: clues.made_by(operations, &writes), used: false }
+        IndeterminateWrite {
+            operations,
+            keys,
+            after_commit,
+            revision: constraints.infer_revision(operations, &writes),
+            is_used: false,
+        }
     });
-    let unknown = unknown.collect();
-    let mut replay = Replay { clues, known, unknown, tries: 0, hopeless: BTreeMap::new() };
-    match replay.go(0, Model::default()) {
+    let indeterminate = indeterminate.collect();
+    let mut replay = Replay { constraints, completed, indeterminate, attempts: 0, nogoods: BTreeMap::new() };
+    match replay.replay_from(0, ReferenceStore::default()) {
         Ok(()) => {
-            summary.unknown_done = replay.unknown.iter().filter(|unknown| unknown.used).count();
+            summary.unknown_applied = replay.indeterminate.iter().filter(|write| write.is_used).count();
             Ok(summary)
         }
-        Err(Conflict { why, .. }) if replay.tries <= TRIES => Err(why),
-        Err(Conflict { why, .. }) => Err(NotLinearizable(format!("undecided after {TRIES} tries: {}", why.0))),
+        Err(Conflict { error, .. }) if replay.attempts <= MAX_ATTEMPTS => Err(error),
+        Err(Conflict { error, .. }) => {
+            Err(LinearizabilityError(format!("undecided after {MAX_ATTEMPTS} tries: {}", error.0)))
+        }
     }
 }
 
 /// Checks that all reads at the same commit index see the same revision.
-fn one_revision_in_each_place(known: &[Known<'_>]) -> Result<(), NotLinearizable> {
-    for pair in known.windows(2) {
+fn check_one_revision_per_commit(completed: &[CompletedCall<'_>]) -> Result<(), LinearizabilityError> {
+    for pair in completed.windows(2) {
         let [before, after] = [&pair[0], &pair[1]];
-        let both_read = before.call.question.is_a_read() && after.call.question.is_a_read();
-        if both_read && before.answer.commit == after.answer.commit && before.answer.revision != after.answer.revision {
-            let why = format!("{:?} and {:?} tell of two revisions in one place", before.call, after.call);
-            return Err(NotLinearizable(why));
+        let both_are_reads = before.call.request.is_read() && after.call.request.is_read();
+        if both_are_reads
+            && before.response.commit == after.response.commit
+            && before.response.revision != after.response.revision
+        {
+            let message = format!("{:?} and {:?} tell of two revisions in one place", before.call, after.call);
+            return Err(LinearizabilityError(message));
         }
     }
     Ok(())
@@ -132,49 +146,56 @@ fn one_revision_in_each_place(known: &[Known<'_>]) -> Result<(), NotLinearizable
 
 /// Checks that a call that started after another one finished is ordered after it. Returns the lower bound on each
 /// call's commit index.
-fn real_time(history: &[Call]) -> Result<Vec<u64>, NotLinearizable> {
-    let mut ends: Vec<_> = history.iter().filter(|call| call.ended != NEVER).collect();
-    ends.sort_by_key(|call| call.ended);
-    let mut begins: Vec<_> = (0..history.len()).collect();
-    begins.sort_by_key(|index| history[*index].began);
-    let mut ends = ends.into_iter().peekable();
+fn check_real_time_order(history: &[Call]) -> Result<Vec<u64>, LinearizabilityError> {
+    let mut by_end: Vec<_> = history.iter().filter(|call| call.end != NEVER).collect();
+    by_end.sort_by_key(|call| call.end);
+    let mut by_start: Vec<_> = (0..history.len()).collect();
+    by_start.sort_by_key(|index| history[*index].start);
+    let mut by_end = by_end.into_iter().peekable();
     let mut latest: Option<(&Call, u64)> = None;
-    let mut behind = vec![0; history.len()];
-    for index in begins {
+    let mut lower_bounds = vec![0; history.len()];
+    for index in by_start {
         let call = &history[index];
-        while let Some(ended) = ends.next_if(|ended| ended.ended < call.began) {
-            let commit = ended.answer.as_ref().map_or(0, |answer| answer.commit);
+        while let Some(finished) = by_end.next_if(|finished| finished.end < call.start) {
+            let commit = finished.response.as_ref().map_or(0, |response| response.commit);
             if latest.is_none_or(|(_, latest)| latest < commit) {
-                latest = Some((ended, commit));
+                latest = Some((finished, commit));
             }
         }
         let Some((before, commit)) = latest else { continue };
-        behind[index] = commit;
-        let Some(answer) = &call.answer else { continue };
+        lower_bounds[index] = commit;
+        let Some(response) = &call.response else { continue };
         // Entries are acknowledged only once committed, so a write that starts later must get a later entry.
-        if answer.commit < commit || !call.question.is_a_read() && answer.commit == commit {
-            return Err(NotLinearizable(format!("{call:?} began after {before:?} had ended, and stands before it")));
+        if response.commit < commit || !call.request.is_read() && response.commit == commit {
+            return Err(LinearizabilityError(format!(
+                "{call:?} began after {before:?} had ended, and stands before it"
+            )));
         }
     }
-    Ok(behind)
+    Ok(lower_bounds)
 }
 
 impl Replay<'_> {
-    /// Replays the completed calls, starting at index `at`.
-    fn go(&mut self, mut at: usize, mut model: Model) -> Result<(), Conflict> {
-        while let Some(Known { call, answer }) = self.known.get(at) {
-            let revision_before = answer.revision - u64::from(answer.told.is_a_change());
+    /// Replays the completed calls, starting at index `position`.
+    fn replay_from(&mut self, mut position: usize, mut model: ReferenceStore) -> Result<(), Conflict> {
+        while let Some(CompletedCall { call, response }) = self.completed.get(position) {
+            let revision_before = response.revision - u64::from(response.payload.is_change());
             if model.revision < revision_before {
-                return self.fill(at, &model);
+                return self.fill_gap(position, &model);
             }
-            let is_late = model.revision > revision_before;
-            let told = model.answer(&call.question);
-            if is_late || told != answer.told {
-                let keys = if is_late { BTreeSet::new() } else { to_blame(&call.question, &told, &answer.told) };
-                let why = format!("{call:?}: in this place the answer is {told:?} in revision {}", model.revision);
-                return Err(Conflict { at, why: NotLinearizable(why), keys });
+            let is_past_revision = model.revision > revision_before;
+            let actual = model.execute(&call.request);
+            if is_past_revision || actual != response.payload {
+                let keys = if is_past_revision {
+                    BTreeSet::new()
+                } else {
+                    find_conflict_keys(&call.request, &actual, &response.payload)
+                };
+                let message =
+                    format!("{call:?}: in this place the answer is {actual:?} in revision {}", model.revision);
+                return Err(Conflict { position, error: LinearizabilityError(message), keys });
             }
-            at += 1;
+            position += 1;
         }
         Ok(())
     }
@@ -185,85 +206,96 @@ impl Replay<'_> {
     /// never revisits a dead end whose state differs only in other keys. These techniques are conflict-directed
     /// backjumping (Prosser, "Hybrid Algorithms for the Constraint Satisfaction Problem", 1993) and nogood learning
     /// (Dechter, "Enhancement Schemes for Constraint Processing", 1990).
-    fn fill(&mut self, at: usize, model: &Model) -> Result<(), Conflict> {
-        let Known { call, answer } = &self.known[at];
-        let commit = answer.commit;
+    fn fill_gap(&mut self, position: usize, model: &ReferenceStore) -> Result<(), Conflict> {
+        let CompletedCall { call, response } = &self.completed[position];
+        let commit = response.commit;
         let revision = model.revision + 1;
-        let why = format!("{call:?}: revision {revision} before it was made by no call of this history");
-        let mut conflict = Conflict { at, why: NotLinearizable(why), keys: BTreeSet::new() };
-        let mut hopeless = self.hopeless.get(&revision).into_iter().flatten();
-        if let Some((keys, _)) = hopeless.find(|(keys, pasts)| pasts.contains(&self.past(model, keys))) {
+        let message = format!("{call:?}: revision {revision} before it was made by no call of this history");
+        let mut conflict = Conflict { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
+        let mut nogoods = self.nogoods.get(&revision).into_iter().flatten();
+        if let Some((keys, _)) = nogoods.find(|(keys, hashes)| hashes.contains(&self.hash_state(model, keys))) {
             conflict.keys.clone_from(keys);
             return Err(conflict);
         }
         let mut tried: Vec<&[KvOperation]> = Vec::new();
         // Key sets of conflicts that were independent of the candidate. Any other write that does not touch these keys
         // hits the same conflict.
-        let mut lasting: Vec<BTreeSet<Bytes>> = Vec::new();
-        let mut in_vain: Vec<InVain> = Vec::new();
-        for index in 0..self.unknown.len() {
-            let Unknown { operations, ref keys, behind, made, used } = self.unknown[index];
-            let is_apart = |other: &BTreeSet<Bytes>| other.is_disjoint(keys);
-            let is_elsewhere = made.is_some_and(|made| made != revision);
-            if behind >= commit || is_elsewhere || tried.contains(&operations) || lasting.iter().any(is_apart) {
+        let mut independent_conflicts: Vec<BTreeSet<Bytes>> = Vec::new();
+        let mut failed_candidates: Vec<FailedCandidate> = Vec::new();
+        for index in 0..self.indeterminate.len() {
+            let IndeterminateWrite { operations, ref keys, after_commit, revision: known_revision, is_used } =
+                self.indeterminate[index];
+            let is_disjoint = |other: &BTreeSet<Bytes>| other.is_disjoint(keys);
+            let has_other_revision = known_revision.is_some_and(|known_revision| known_revision != revision);
+            if after_commit >= commit
+                || has_other_revision
+                || tried.contains(&operations)
+                || independent_conflicts.iter().any(is_disjoint)
+            {
                 continue;
             }
             let keys = keys.clone();
-            if used {
+            if is_used {
                 // This write could have filled the gap if it had not been placed earlier.
-                in_vain.push(InVain { to_blame: keys.clone(), keys });
+                failed_candidates.push(FailedCandidate { conflict_keys: keys.clone(), keys });
                 continue;
             }
             tried.push(operations);
-            self.tries += 1;
-            if self.tries > TRIES {
+            self.attempts += 1;
+            if self.attempts > MAX_ATTEMPTS {
                 // A conflict with no keys stops every caller from trying alternatives, which aborts the search.
                 return Err(conflict);
             }
-            self.unknown[index].used = true;
-            let result = self.take(at, model, index);
-            let Err(found) = result else { return Ok(()) };
-            self.unknown[index].used = false;
-            if found.keys.is_disjoint(&keys) {
-                lasting.push(found.keys);
+            self.indeterminate[index].is_used = true;
+            let result = self.try_candidate(position, model, index);
+            let Err(candidate_conflict) = result else { return Ok(()) };
+            self.indeterminate[index].is_used = false;
+            if candidate_conflict.keys.is_disjoint(&keys) {
+                independent_conflicts.push(candidate_conflict.keys);
             } else {
-                in_vain.push(InVain { to_blame: &found.keys | &keys, keys });
+                failed_candidates.push(FailedCandidate { conflict_keys: &candidate_conflict.keys | &keys, keys });
             }
-            if found.at > conflict.at {
-                (conflict.at, conflict.why) = (found.at, found.why);
+            if candidate_conflict.position > conflict.position {
+                (conflict.position, conflict.error) = (candidate_conflict.position, candidate_conflict.error);
             }
         }
-        in_vain.retain(|write| !lasting.iter().any(|lasting| lasting.is_disjoint(&write.keys)));
-        conflict.keys = in_vain.into_iter().map(|write| write.to_blame).chain(lasting).flatten().collect();
-        let past = self.past(model, &conflict.keys);
-        self.hopeless.entry(revision).or_default().entry(conflict.keys.clone()).or_default().insert(past);
+        failed_candidates.retain(|write| !independent_conflicts.iter().any(|keys| keys.is_disjoint(&write.keys)));
+        conflict.keys = failed_candidates
+            .into_iter()
+            .map(|write| write.conflict_keys)
+            .chain(independent_conflicts)
+            .flatten()
+            .collect();
+        let state_hash = self.hash_state(model, &conflict.keys);
+        self.nogoods.entry(revision).or_default().entry(conflict.keys.clone()).or_default().insert(state_hash);
         Err(conflict)
     }
 
     /// Continues the replay, assuming that write `index` created the next revision.
-    fn take(&mut self, at: usize, model: &Model, index: usize) -> Result<(), Conflict> {
-        let Unknown { operations, ref keys, .. } = self.unknown[index];
+    fn try_candidate(&mut self, position: usize, model: &ReferenceStore, index: usize) -> Result<(), Conflict> {
+        let IndeterminateWrite { operations, ref keys, .. } = self.indeterminate[index];
         let mut next = model.clone();
         let keys = if next.write(operations).is_err() || next.revision == model.revision {
             keys.clone()
         } else {
-            let left = self.unknown.iter().filter(|unknown| !unknown.used).map(|unknown| unknown.operations);
-            match self.clues.broken(&next, left) {
-                None => return self.go(at, next),
+            let remaining = self.indeterminate.iter().filter(|write| !write.is_used).map(|write| write.operations);
+            match self.constraints.find_unsatisfiable_key(&next, remaining) {
+                None => return self.replay_from(position, next),
                 Some(key) => BTreeSet::from([key.clone()]),
             }
         };
-        Err(Conflict { at, why: NotLinearizable(String::new()), keys })
+        Err(Conflict { position, error: LinearizabilityError(String::new()), keys })
     }
 
     /// Hashes the state of `keys` and the set of already placed writes that touch them.
-    fn past(&self, model: &Model, keys: &BTreeSet<Bytes>) -> u64 {
+    fn hash_state(&self, model: &ReferenceStore, keys: &BTreeSet<Bytes>) -> u64 {
         let mut hasher = DefaultHasher::new();
         for key in keys {
             model.get(key).hash(&mut hasher);
         }
-        let used = |(_, unknown): &(usize, &Unknown<'_>)| unknown.used && !unknown.keys.is_disjoint(keys);
-        for (index, _) in self.unknown.iter().enumerate().filter(used) {
+        let is_relevant =
+            |(_, write): &(usize, &IndeterminateWrite<'_>)| write.is_used && !write.keys.is_disjoint(keys);
+        for (index, _) in self.indeterminate.iter().enumerate().filter(is_relevant) {
             index.hash(&mut hasher);
         }
         hasher.finish()
@@ -271,14 +303,14 @@ impl Replay<'_> {
 }
 
 /// Returns the keys responsible for a mismatched response. For a read, one differing key is enough.
-fn to_blame(question: &Question, told: &Told, expected: &Told) -> BTreeSet<Bytes> {
-    match (question, told, expected) {
-        (Question::Write(operations), ..) => operations.iter().map(|operation| operation.key().clone()).collect(),
-        (_, Told::Found(told), Told::Found(expected)) => {
-            let differs = |one: &[(Bytes, _)], other: &[(Bytes, _)]| {
-                one.iter().find(|found| !other.contains(found)).map(|(key, _)| Bytes::clone(key))
+fn find_conflict_keys(request: &KvRequest, actual: &ResponsePayload, expected: &ResponsePayload) -> BTreeSet<Bytes> {
+    match (request, actual, expected) {
+        (KvRequest::Write(operations), ..) => operations.iter().map(|operation| operation.key().clone()).collect(),
+        (_, ResponsePayload::Found(actual), ResponsePayload::Found(expected)) => {
+            let first_missing_key = |left: &[(Bytes, _)], right: &[(Bytes, _)]| {
+                left.iter().find(|entry| !right.contains(entry)).map(|(key, _)| Bytes::clone(key))
             };
-            differs(told, expected).or_else(|| differs(expected, told)).into_iter().collect()
+            first_missing_key(actual, expected).or_else(|| first_missing_key(expected, actual)).into_iter().collect()
         }
         _ => BTreeSet::new(),
     }

@@ -11,134 +11,150 @@ use std::collections::{BTreeMap, HashSet};
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{Expectation, KvOperation};
 
-use super::model::Model;
-use super::{Call, NEVER, NotLinearizable, Question, Seen, Told};
+use super::model::ReferenceStore;
+use super::{Call, KvRequest, LinearizabilityError, NEVER, ResponsePayload, VersionedValue};
 
 /// Maximum number of calls in one partition of related keys.
-pub const CALLS_LIMIT: usize = 128;
+pub const MAX_CALLS: usize = 128;
 
 /// Maximum number of states that one search may visit.
-const STATES: usize = 2_000_000;
+const MAX_STATES: usize = 2_000_000;
 
-/// Checks a history with at most [`CALLS_LIMIT`] calls per partition of related keys.
-pub fn check(history: &[Call]) -> Result<(), NotLinearizable> {
-    parts(history).into_iter().try_for_each(|part| Search::new(part).run())
+/// Checks a history with at most [`MAX_CALLS`] calls per partition of related keys.
+pub fn check(history: &[Call]) -> Result<(), LinearizabilityError> {
+    partition_by_key(history).into_iter().try_for_each(|partition| LinearizationSearch::new(partition).run())
 }
 
 /// Splits a history into partitions with disjoint key sets.
-fn parts(history: &[Call]) -> Vec<Vec<&Call>> {
-    let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.question)).flatten().collect();
+fn partition_by_key(history: &[Call]) -> Vec<Vec<&Call>> {
+    let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.request)).flatten().collect();
     keys.sort();
     keys.dedup();
-    let mut part_of: BTreeMap<&Bytes, usize> = keys.iter().enumerate().map(|(part, key)| (*key, part)).collect();
+    let mut partition_of: BTreeMap<&Bytes, usize> =
+        keys.iter().enumerate().map(|(partition, key)| (*key, partition)).collect();
     for call in history {
-        let together: Vec<usize> = match keys_of(&call.question) {
-            Some(keys) => keys.iter().map(|key| part_of[*key]).collect(),
-            None => part_of.values().copied().collect(),
+        let linked: Vec<usize> = match keys_of(&call.request) {
+            Some(keys) => keys.iter().map(|key| partition_of[*key]).collect(),
+            None => partition_of.values().copied().collect(),
         };
-        for part in part_of.values_mut().filter(|part| together.contains(part)) {
-            *part = together[0];
+        for partition in partition_of.values_mut().filter(|partition| linked.contains(partition)) {
+            *partition = linked[0];
         }
     }
-    let mut parts: BTreeMap<usize, Vec<&Call>> = BTreeMap::new();
+    let mut partitions: BTreeMap<usize, Vec<&Call>> = BTreeMap::new();
     for call in history {
-        let first = match keys_of(&call.question) {
-            Some(keys) => keys.first().map(|key| part_of[*key]),
-            None => part_of.values().next().copied(),
+        let first = match keys_of(&call.request) {
+            Some(keys) => keys.first().map(|key| partition_of[*key]),
+            None => partition_of.values().next().copied(),
         };
         // A list call that is not linked to any key forms its own partition.
-        parts.entry(first.unwrap_or(usize::MAX)).or_default().push(call);
+        partitions.entry(first.unwrap_or(usize::MAX)).or_default().push(call);
     }
-    parts.into_values().collect()
+    partitions.into_values().collect()
 }
 
 /// Returns the keys that a call touches, or `None` if it touches all keys.
-fn keys_of(question: &Question) -> Option<Vec<&Bytes>> {
-    match question {
-        Question::Write(operations) => Some(operations.iter().map(KvOperation::key).collect()),
-        Question::Get(key) => Some(vec![key]),
-        Question::List => None,
+fn keys_of(request: &KvRequest) -> Option<Vec<&Bytes>> {
+    match request {
+        KvRequest::Write(operations) => Some(operations.iter().map(KvOperation::key).collect()),
+        KvRequest::Get(key) => Some(vec![key]),
+        KvRequest::List => None,
     }
 }
 
 /// Store contents as (key, value, version) tuples.
-type Held = Vec<(Bytes, Bytes, u64)>;
+type StoreContents = Vec<(Bytes, Bytes, u64)>;
 
-struct Search<'a> {
+struct LinearizationSearch<'a> {
     calls: Vec<&'a Call>,
     /// Visited states: a bitset of linearized calls and the resulting store contents.
-    known: HashSet<(u128, Held)>,
+    visited: HashSet<(u128, StoreContents)>,
     /// The largest set of calls linearized so far, for the error message.
-    longest: u128,
+    best_prefix: u128,
 }
 
-impl<'a> Search<'a> {
+impl<'a> LinearizationSearch<'a> {
     fn new(calls: Vec<&'a Call>) -> Self {
         // A read without a response imposes no constraint.
         let mut calls: Vec<_> = calls
             .into_iter()
-            .filter(|call| call.answer.is_some() || matches!(call.question, Question::Write(_)))
+            .filter(|call| call.response.is_some() || matches!(call.request, KvRequest::Write(_)))
             .collect();
-        calls.sort_by_key(|call| call.began);
-        assert!(calls.len() <= CALLS_LIMIT, "{} calls are too many for a search", calls.len());
-        Search { calls, known: HashSet::new(), longest: 0 }
+        calls.sort_by_key(|call| call.start);
+        assert!(calls.len() <= MAX_CALLS, "{} calls are too many for a search", calls.len());
+        LinearizationSearch { calls, visited: HashSet::new(), best_prefix: 0 }
     }
 
-    fn run(mut self) -> Result<(), NotLinearizable> {
-        let answered = |call: &&Call| call.answer.is_some();
-        let must: u128 = self.calls.iter().enumerate().filter(|(_, call)| answered(call)).map(|(at, _)| 1 << at).sum();
-        let mut open = vec![(0u128, Model::default())];
-        while let Some((done, store)) = open.pop() {
-            if done & must == must {
+    fn run(mut self) -> Result<(), LinearizabilityError> {
+        let has_response = |call: &&Call| call.response.is_some();
+        let required: u128 =
+            self.calls.iter().enumerate().filter(|(_, call)| has_response(call)).map(|(index, _)| 1 << index).sum();
+        let mut stack = vec![(0u128, ReferenceStore::default())];
+        while let Some((linearized, store)) = stack.pop() {
+            if linearized & required == required {
                 return Ok(());
             }
-            if (done & must).count_ones() > (self.longest & must).count_ones() {
-                self.longest = done;
+            if (linearized & required).count_ones() > (self.best_prefix & required).count_ones() {
+                self.best_prefix = linearized;
             }
-            if self.known.len() > STATES {
-                return Err(NotLinearizable(format!("undecided after {STATES} states of {} calls", self.calls.len())));
+            if self.visited.len() > MAX_STATES {
+                return Err(LinearizabilityError(format!(
+                    "undecided after {MAX_STATES} states of {} calls",
+                    self.calls.len()
+                )));
             }
-            let waiting = |at: &usize| done & (1 << at) == 0;
+            let is_pending = |index: &usize| linearized & (1 << index) == 0;
             // A call that started after another one finished must be ordered after it.
-            let first_end = (0..self.calls.len()).filter(waiting).map(|at| self.calls[at].ended).min().unwrap_or(NEVER);
-            let may_be_next = |at: &usize| waiting(at) && self.calls[*at].began <= first_end;
-            let mut next: Vec<usize> = (0..self.calls.len()).filter(may_be_next).collect();
+            let first_end =
+                (0..self.calls.len()).filter(is_pending).map(|index| self.calls[index].end).min().unwrap_or(NEVER);
+            let may_be_next = |index: &usize| is_pending(index) && self.calls[*index].start <= first_end;
+            let mut candidates: Vec<usize> = (0..self.calls.len()).filter(may_be_next).collect();
             // The stack pops the earliest-finishing call first. Calls that never finished are tried only if no other
             // call fits.
-            next.sort_by_key(|at| std::cmp::Reverse(self.calls[*at].ended));
-            for at in next {
-                let call = self.calls[at];
-                let mut next = store.clone();
-                let told = next.answer(&call.question);
-                let fits = call.answer.as_ref().is_none_or(|answer| alike(&told, &answer.told));
-                if fits && self.known.insert((done | 1 << at, next.without_revisions())) {
-                    open.push((done | 1 << at, next));
+            candidates.sort_by_key(|index| std::cmp::Reverse(self.calls[*index].end));
+            for index in candidates {
+                let call = self.calls[index];
+                let mut next_store = store.clone();
+                let payload = next_store.execute(&call.request);
+                let is_match =
+                    call.response.as_ref().is_none_or(|response| eq_ignoring_revisions(&payload, &response.payload));
+                if is_match && self.visited.insert((linearized | 1 << index, next_store.without_revisions())) {
+                    stack.push((linearized | 1 << index, next_store));
                 }
             }
         }
-        let left = self.calls.iter().enumerate().filter(|(at, _)| self.longest & (1 << at) == 0).map(|(_, call)| call);
-        Err(NotLinearizable(format!(
+        let remaining = self
+            .calls
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| self.best_prefix & (1 << index) == 0)
+            .map(|(_, call)| call);
+        Err(LinearizabilityError(format!(
             "after {} calls in the best order none of these can be next: {:#?}",
-            self.longest.count_ones(),
-            left.take(4).collect::<Vec<_>>()
+            self.best_prefix.count_ones(),
+            remaining.take(4).collect::<Vec<_>>()
         )))
     }
 }
 
 /// Returns `true` if two responses are equal, ignoring revisions.
-fn alike(one: &Told, other: &Told) -> bool {
-    let plain = |found: &[(Bytes, Seen)]| -> Held {
-        found.iter().map(|(key, seen)| (key.clone(), seen.value.clone(), seen.version)).collect()
+fn eq_ignoring_revisions(left: &ResponsePayload, right: &ResponsePayload) -> bool {
+    let strip_revisions = |entries: &[(Bytes, VersionedValue)]| -> StoreContents {
+        entries.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
     };
-    match (one, other) {
-        (Told::Found(one), Told::Found(other)) => plain(one) == plain(other),
-        (Told::Refused(one), Told::Refused(other)) => without_revision(one) == without_revision(other),
-        (one, other) => one == other,
+    match (left, right) {
+        (ResponsePayload::Found(left), ResponsePayload::Found(right)) => {
+            strip_revisions(left) == strip_revisions(right)
+        }
+        (ResponsePayload::Rejected(left), ResponsePayload::Rejected(right)) => {
+            without_revision(left) == without_revision(right)
+        }
+        (left, right) => left == right,
     }
 }
 
-fn without_revision(why: &str) -> &str {
-    why.split(" in revision ").next().unwrap_or(why)
+fn without_revision(reason: &str) -> &str {
+    reason.split(" in revision ").next().unwrap_or(reason)
 }
 
 /// Returns `false` if the operations require a specific revision, which depends on the global order and cannot be

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::KvOperation;
 
-use super::model::Model;
-use super::{Answer, Call, Question, Seen, Told};
+use super::model::ReferenceStore;
+use super::{Call, KvRequest, KvResponse, ResponsePayload, VersionedValue};
 
 /// Returns the keys that these operations set.
-fn puts(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
+fn put_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
     operations.iter().filter_map(|operation| match operation {
         KvOperation::Put { key, .. } | KvOperation::Add { key, .. } => Some(key),
         _ => None,
@@ -17,7 +17,7 @@ fn puts(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
 }
 
 /// Returns the keys that these operations delete.
-fn deletes(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
+fn deleted_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
     operations.iter().filter_map(|operation| match operation {
         KvOperation::Delete { key } => Some(key),
         _ => None,
@@ -26,107 +26,121 @@ fn deletes(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
 
 /// The known history of one key, in ascending revision order.
 #[derive(Default)]
-struct OfKey {
+struct KeyHistory {
     /// The key's state at each revision where it was read.
-    seen: BTreeMap<u64, Option<Seen>>,
+    reads: BTreeMap<u64, Option<VersionedValue>>,
     /// Revisions at which completed writes put the key (one per put) or deleted it.
     puts: Vec<u64>,
     deletes: Vec<u64>,
 }
 
-pub struct Clues {
+pub struct ReadConstraints {
     /// Revisions not created by any completed call.
     gaps: Vec<u64>,
     /// Maximum number of puts to one key within a single indeterminate write.
-    puts_at_once: usize,
-    keys: BTreeMap<Bytes, OfKey>,
+    max_puts_per_write: usize,
+    keys: BTreeMap<Bytes, KeyHistory>,
 }
 
 /// Counts the revisions that are greater than `after` and at most `until`.
-fn between(revisions: &[u64], after: u64, until: u64) -> usize {
-    let not_after = |revision| revisions.partition_point(|other| *other <= revision);
-    not_after(until).saturating_sub(not_after(after))
+fn count_between(revisions: &[u64], after: u64, until: u64) -> usize {
+    let count_up_to = |revision| revisions.partition_point(|other| *other <= revision);
+    count_up_to(until).saturating_sub(count_up_to(after))
 }
 
-impl Clues {
+impl ReadConstraints {
     /// Builds the constraints from the completed calls, in revision order, and the indeterminate writes.
-    pub fn gather<'a>(known: impl Iterator<Item = (&'a Call, &'a Answer)>, unknown: &[&[KvOperation]]) -> Clues {
-        let puts_of = |operations, key| puts(operations).filter(|other| *other == key).count();
-        let at_once = unknown.iter().flat_map(|operations| puts(operations).map(|key| puts_of(operations, key)));
-        let mut clues = Clues { gaps: Vec::new(), puts_at_once: at_once.max().unwrap_or(0), keys: BTreeMap::new() };
+    pub fn from_history<'a>(
+        completed: impl Iterator<Item = (&'a Call, &'a KvResponse)>,
+        indeterminate: &[&[KvOperation]],
+    ) -> ReadConstraints {
+        let count_puts = |operations, key| put_keys(operations).filter(|other| *other == key).count();
+        let put_counts =
+            indeterminate.iter().flat_map(|operations| put_keys(operations).map(|key| count_puts(operations, key)));
+        let mut constraints = ReadConstraints {
+            gaps: Vec::new(),
+            max_puts_per_write: put_counts.max().unwrap_or(0),
+            keys: BTreeMap::new(),
+        };
         let mut last = 0;
-        for (call, answer) in known {
-            let revision = answer.revision;
-            clues.gaps.extend(last + 1..revision + u64::from(!answer.told.is_a_change()));
+        for (call, response) in completed {
+            let revision = response.revision;
+            constraints.gaps.extend(last + 1..revision + u64::from(!response.payload.is_change()));
             last = last.max(revision);
-            match (&call.question, &answer.told) {
-                (Question::Write(operations), told) if told.is_a_change() => {
-                    puts(operations).for_each(|key| clues.key(key).puts.push(revision));
-                    deletes(operations).for_each(|key| clues.key(key).deletes.push(revision));
+            match (&call.request, &response.payload) {
+                (KvRequest::Write(operations), payload) if payload.is_change() => {
+                    put_keys(operations).for_each(|key| constraints.key_history_mut(key).puts.push(revision));
+                    deleted_keys(operations).for_each(|key| constraints.key_history_mut(key).deletes.push(revision));
                 }
-                (question, Told::Found(found)) => {
-                    if let Question::Get(key) = question {
-                        clues.key(key).seen.insert(revision, None);
+                (request, ResponsePayload::Found(entries)) => {
+                    if let KvRequest::Get(key) = request {
+                        constraints.key_history_mut(key).reads.insert(revision, None);
                     }
-                    for (key, seen) in found {
-                        clues.key(key).seen.insert(revision, Some(seen.clone()));
+                    for (key, observed) in entries {
+                        constraints.key_history_mut(key).reads.insert(revision, Some(observed.clone()));
                     }
                 }
                 _ => {}
             }
         }
-        clues
+        constraints
     }
 
-    fn key(&mut self, key: &Bytes) -> &mut OfKey {
-        self.keys.entry(key.clone()).or_default()
+    fn key_history_mut(&mut self, key_history_mut: &Bytes) -> &mut KeyHistory {
+        self.keys.entry(key_history_mut.clone()).or_default()
     }
 
     /// Returns the revision that an indeterminate write created, if a read returned a value that no other indeterminate
     /// write puts.
-    pub fn made_by(&self, operations: &[KvOperation], all: &[&[KvOperation]]) -> Option<u64> {
+    pub fn infer_revision(&self, operations: &[KvOperation], indeterminate: &[&[KvOperation]]) -> Option<u64> {
         operations.iter().find_map(|operation| {
             let KvOperation::Put { key, value, .. } = operation else { return None };
-            let seen = self.keys.get(key)?.seen.values().flatten().find(|seen| seen.value == value)?;
+            let observed = self.keys.get(key)?.reads.values().flatten().find(|observed| observed.value == value)?;
             let may_put = |other: &KvOperation| {
                 other == operation || matches!(other, KvOperation::Add { key: other, .. } if other == key)
             };
-            let writers = all.iter().filter(|operations| operations.iter().any(may_put)).count();
-            (writers == 1 && self.gaps.binary_search(&seen.mod_revision).is_ok()).then_some(seen.mod_revision)
+            let writers = indeterminate.iter().filter(|operations| operations.iter().any(may_put)).count();
+            (writers == 1 && self.gaps.binary_search(&observed.mod_revision).is_ok()).then_some(observed.mod_revision)
         })
     }
 
     /// Finds a key that can no longer reach the state observed by its next read, even if the remaining indeterminate
     /// writes are applied before that read.
-    pub fn broken<'a>(&self, model: &Model, left: impl Iterator<Item = &'a [KvOperation]> + Clone) -> Option<&Bytes> {
+    pub fn find_unsatisfiable_key<'a>(
+        &self,
+        model: &ReferenceStore,
+        remaining: impl Iterator<Item = &'a [KvOperation]> + Clone,
+    ) -> Option<&Bytes> {
         let since = model.revision;
-        let is_broken = |(key, of_key): &(&Bytes, &OfKey)| {
-            let Some((seen_in, next)) = of_key.seen.range(since..).next() else { return false };
+        let is_unsatisfiable = |(key, history): &(&Bytes, &KeyHistory)| {
+            let Some((read_revision, next)) = history.reads.range(since..).next() else { return false };
             let created = next.as_ref().map(|next| next.create_revision);
             match (model.get(key), next) {
                 // The key is absent, but the next read shows that it already existed at this revision.
                 (None, _) => created.is_some_and(|created| created <= since),
-                (Some(now), Some(next)) if next.mod_revision <= since => now != next,
+                (Some(current), Some(next)) if next.mod_revision <= since => current != next,
                 // Each put increments the version.
-                (Some(now), Some(next)) if next.create_revision <= since => {
-                    let least = between(&of_key.puts, since, next.mod_revision);
-                    let most = least + self.puts_at_once * between(&self.gaps, since, next.mod_revision);
-                    let more = next.version.checked_sub(now.version);
-                    now.create_revision != next.create_revision
-                        || more.is_none_or(|more| !(least..=most).contains(&(more as usize)))
+                (Some(current), Some(next)) if next.create_revision <= since => {
+                    let min_puts = count_between(&history.puts, since, next.mod_revision);
+                    let max_puts =
+                        min_puts + self.max_puts_per_write * count_between(&self.gaps, since, next.mod_revision);
+                    let version_delta = next.version.checked_sub(current.version);
+                    current.create_revision != next.create_revision
+                        || version_delta
+                            .is_none_or(|version_delta| !(min_puts..=max_puts).contains(&(version_delta as usize)))
                 }
                 // The key must be deleted, and possibly recreated, before the next read.
                 (Some(_), _) => {
-                    let gone_by = created.unwrap_or(*seen_in);
-                    let is_deleted = between(&of_key.deletes, since, gone_by) > 0;
-                    let may_be = || {
-                        between(&self.gaps, since, gone_by) > 0
-                            && left.clone().flat_map(deletes).any(|other| other == *key)
+                    let deleted_by = created.unwrap_or(*read_revision);
+                    let is_deleted = count_between(&history.deletes, since, deleted_by) > 0;
+                    let may_be_deleted = || {
+                        count_between(&self.gaps, since, deleted_by) > 0
+                            && remaining.clone().flat_map(deleted_keys).any(|other| other == *key)
                     };
-                    !is_deleted && !may_be()
+                    !is_deleted && !may_be_deleted()
                 }
             }
         };
-        self.keys.iter().find(is_broken).map(|(key, _)| key)
+        self.keys.iter().find(is_unsatisfiable).map(|(key, _)| key)
     }
 }

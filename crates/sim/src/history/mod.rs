@@ -11,7 +11,7 @@ pub mod model;
 use std::fmt;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{KvOperation, KvResult, RefusedWhy};
+use image_cloud_base::protocol::ledger::{KvOperation, KvResult, LedgerError};
 
 /// The end time of a call that got no response.
 pub const NEVER: u64 = u64::MAX;
@@ -20,77 +20,77 @@ pub const NEVER: u64 = u64::MAX;
 #[derive(Clone, Debug)]
 pub struct Call {
     pub client: usize,
-    pub began: u64,
-    pub ended: u64,
-    pub question: Question,
+    pub start: u64,
+    pub end: u64,
+    pub request: KvRequest,
     /// `None` if the outcome is unknown: the call may have been applied, may be applied later, or may never be.
-    pub answer: Option<Answer>,
+    pub response: Option<KvResponse>,
 }
 
 #[derive(Clone, Debug)]
-pub enum Question {
+pub enum KvRequest {
     Write(Vec<KvOperation>),
     Get(Bytes),
     /// Lists all keys.
     List,
 }
 
-impl Question {
+impl KvRequest {
     /// Returns `true` if the request is read-only.
-    pub fn is_a_read(&self) -> bool {
-        !matches!(self, Question::Write(_))
+    pub fn is_read(&self) -> bool {
+        !matches!(self, KvRequest::Write(_))
     }
 }
 
 /// A response and its position in the log.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct KvResponse {
     pub commit: u64,
     pub revision: u64,
-    pub told: Told,
+    pub payload: ResponsePayload,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
-    Done(Vec<KvResult>),
-    /// The write was rejected. Holds the display text of the [`RefusedWhy`].
-    Refused(String),
+pub enum ResponsePayload {
+    Applied(Vec<KvResult>),
+    /// The write was rejected. Holds the display text of the [`LedgerError`].
+    Rejected(String),
     /// The requested keys that exist, in key order.
-    Found(Vec<(Bytes, Seen)>),
+    Found(Vec<(Bytes, VersionedValue)>),
 }
 
 /// A value and its revision metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Seen {
+pub struct VersionedValue {
     pub value: Bytes,
     pub create_revision: u64,
     pub mod_revision: u64,
     pub version: u64,
 }
 
-impl Told {
+impl ResponsePayload {
     /// Creates the payload for a write's outcome.
-    pub fn written(outcome: Result<Vec<KvResult>, RefusedWhy>) -> Told {
-        outcome.map_or_else(|why| Told::Refused(why.to_string()), Told::Done)
+    pub fn from_write(outcome: Result<Vec<KvResult>, LedgerError>) -> ResponsePayload {
+        outcome.map_or_else(|error| ResponsePayload::Rejected(error.to_string()), ResponsePayload::Applied)
     }
 
     /// Creates the payload for a single-key read.
-    pub fn found(key: &Bytes, seen: Option<Seen>) -> Told {
-        Told::Found(seen.map(|seen| (key.clone(), seen)).into_iter().collect())
+    pub fn from_get(key: &Bytes, value: Option<VersionedValue>) -> ResponsePayload {
+        ResponsePayload::Found(value.map(|value| (key.clone(), value)).into_iter().collect())
     }
 
     /// Returns `true` for a write that modified the store and therefore created a revision.
-    pub fn is_a_change(&self) -> bool {
-        let Told::Done(results) = self else { return false };
+    pub fn is_change(&self) -> bool {
+        let ResponsePayload::Applied(results) = self else { return false };
         results.iter().any(|result| !matches!(result, KvResult::AsExpected | KvResult::Deleted(false)))
     }
 }
 
 /// Describes why a history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NotLinearizable(pub String);
+pub struct LinearizabilityError(pub String);
 
-impl fmt::Display for NotLinearizable {
+impl fmt::Display for LinearizabilityError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "not linearizable: {}", self.0)
     }

@@ -3,53 +3,55 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult, RefusedWhy};
+use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult, LedgerError};
 
-use super::{Question, Seen, Told};
+use super::{KvRequest, ResponsePayload, VersionedValue};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Model {
+pub struct ReferenceStore {
     pub revision: u64,
-    keys: BTreeMap<Bytes, Seen>,
+    keys: BTreeMap<Bytes, VersionedValue>,
 }
 
-impl Model {
+impl ReferenceStore {
     /// Executes a request, which may modify the store.
-    pub fn answer(&mut self, question: &Question) -> Told {
-        match question {
-            Question::Write(operations) => Told::written(self.write(operations)),
-            Question::Get(key) => Told::Found(
-                self.keys.get_key_value(key).map(|(key, seen)| (key.clone(), seen.clone())).into_iter().collect(),
+    pub fn execute(&mut self, request: &KvRequest) -> ResponsePayload {
+        match request {
+            KvRequest::Write(operations) => ResponsePayload::from_write(self.write(operations)),
+            KvRequest::Get(key) => ResponsePayload::Found(
+                self.keys.get_key_value(key).map(|(key, entry)| (key.clone(), entry.clone())).into_iter().collect(),
             ),
-            Question::List => Told::Found(self.keys.iter().map(|(key, seen)| (key.clone(), seen.clone())).collect()),
+            KvRequest::List => {
+                ResponsePayload::Found(self.keys.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect())
+            }
         }
     }
 
-    pub fn get(&self, key: &[u8]) -> Option<&Seen> {
+    pub fn get(&self, key: &[u8]) -> Option<&VersionedValue> {
         self.keys.get(key)
     }
 
     /// Applies all operations atomically.
-    pub fn write(&mut self, operations: &[KvOperation]) -> Result<Vec<KvResult>, RefusedWhy> {
-        let before = (operations.len() > 1).then(|| self.keys.clone());
+    pub fn write(&mut self, operations: &[KvOperation]) -> Result<Vec<KvResult>, LedgerError> {
+        let backup = (operations.len() > 1).then(|| self.keys.clone());
         let mut results = Vec::with_capacity(operations.len());
         for operation in operations {
-            match self.perform(operation) {
+            match self.apply_operation(operation) {
                 Ok(result) => results.push(result),
-                Err(why) => {
-                    if let Some(before) = before {
-                        self.keys = before;
+                Err(error) => {
+                    if let Some(backup) = backup {
+                        self.keys = backup;
                     }
-                    return Err(why);
+                    return Err(error);
                 }
             }
         }
-        self.revision += u64::from(Told::Done(results.clone()).is_a_change());
+        self.revision += u64::from(ResponsePayload::Applied(results.clone()).is_change());
         Ok(results)
     }
 
-    fn perform(&mut self, operation: &KvOperation) -> Result<KvResult, RefusedWhy> {
-        let found = self.keys.get(operation.key());
+    fn apply_operation(&mut self, operation: &KvOperation) -> Result<KvResult, LedgerError> {
+        let current = self.keys.get(operation.key());
         match operation {
             KvOperation::Put { key, value, expires_in_ms } => {
                 assert!(expires_in_ms.is_none(), "the model knows no time");
@@ -58,26 +60,26 @@ impl Model {
             }
             KvOperation::Delete { key } => Ok(KvResult::Deleted(self.keys.remove(key).is_some())),
             KvOperation::Require { expect, .. } => {
-                let holds = match expect {
-                    Expectation::Absent => found.is_none(),
-                    Expectation::Present => found.is_some(),
-                    Expectation::ModRevision(revision) => found.is_some_and(|seen| seen.mod_revision == *revision),
-                    Expectation::Value(value) => found.is_some_and(|seen| seen.value == value),
+                let is_met = match expect {
+                    Expectation::Absent => current.is_none(),
+                    Expectation::Present => current.is_some(),
+                    Expectation::ModRevision(revision) => current.is_some_and(|entry| entry.mod_revision == *revision),
+                    Expectation::Value(value) => current.is_some_and(|entry| entry.value == value),
                 };
-                let mod_revision = found.map(|seen| seen.mod_revision);
-                if holds { Ok(KvResult::AsExpected) } else { Err(RefusedWhy::NotAsExpected { mod_revision }) }
+                let mod_revision = current.map(|entry| entry.mod_revision);
+                if is_met { Ok(KvResult::AsExpected) } else { Err(LedgerError::NotAsExpected { mod_revision }) }
             }
             KvOperation::Add { key, by, floor } => {
-                let value = match found {
+                let value = match current {
                     None => 0,
-                    Some(seen) => {
-                        let text = std::str::from_utf8(&seen.value).map_err(|_| RefusedWhy::NotANumber)?;
-                        text.parse::<i64>().map_err(|_| RefusedWhy::NotANumber)?
+                    Some(entry) => {
+                        let text = std::str::from_utf8(&entry.value).map_err(|_| LedgerError::NotANumber)?;
+                        text.parse::<i64>().map_err(|_| LedgerError::NotANumber)?
                     }
                 };
-                let sum = value.checked_add(*by).ok_or(RefusedWhy::Overflow)?;
+                let sum = value.checked_add(*by).ok_or(LedgerError::Overflow)?;
                 match floor {
-                    Some(floor) if sum < *floor => Err(RefusedWhy::BelowFloor { value, floor: *floor }),
+                    Some(floor) if sum < *floor => Err(LedgerError::BelowFloor { value, floor: *floor }),
                     _ => {
                         self.put(key, Bytes::from(sum.to_string()));
                         Ok(KvResult::Sum(sum))
@@ -93,11 +95,11 @@ impl Model {
             Some(old) => (old.create_revision, old.version + 1),
             None => (mod_revision, 1),
         };
-        self.keys.insert(key.clone(), Seen { value, create_revision, mod_revision, version });
+        self.keys.insert(key.clone(), VersionedValue { value, create_revision, mod_revision, version });
     }
 
     /// Returns the contents without revisions, which depend on the order of calls on unrelated keys.
     pub fn without_revisions(&self) -> Vec<(Bytes, Bytes, u64)> {
-        self.keys.iter().map(|(key, seen)| (key.clone(), seen.value.clone(), seen.version)).collect()
+        self.keys.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
     }
 }

@@ -8,6 +8,6 @@ pub fn build(source: &str, arguments: &[&str], target: &Path) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(source);
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let status = Command::new(&compiler).args(arguments).args(["-O1", "-o"]).arg(target).arg(&source).status();
-    let status = status.unwrap_or_else(|error| panic!("the C compiler {compiler} cannot be run: {error}"));
-    assert!(status.success(), "{compiler} did not build {}", source.display());
+    let status = status.unwrap_or_else(|error| panic!("cannot run the C compiler {compiler}: {error}"));
+    assert!(status.success(), "{compiler} failed to build {}", source.display());
 }

@@ -8,21 +8,21 @@ use std::sync::OnceLock;
 use crate::paths::artifact;
 
 /// Returns the library that records file operations and injects I/O errors. Built once per test binary.
-pub fn library() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| build("files")).clone()
+pub fn file_io_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("files")).clone()
 }
 
 /// Returns the library that skews the wall clock. Built once per test binary.
-pub fn clock() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| build("clock")).clone()
+pub fn clock_skew_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("clock")).clone()
 }
 
 /// Returns the library that drops large outgoing packets. Built once per test binary.
-pub fn packets() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| build("packets")).clone()
+pub fn packet_loss_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("packets")).clone()
 }
 
 fn build(name: &str) -> PathBuf {

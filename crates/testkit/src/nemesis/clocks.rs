@@ -7,37 +7,41 @@ use std::path::PathBuf;
 use crate::nemesis::packets;
 use crate::{TestCluster, interposer};
 
-pub struct Clocks {
+pub struct NodeClocks {
     directory: PathBuf,
 }
 
-impl Clocks {
-    /// Creates a controller for the clocks of nodes started with [`Clocks::spawn`].
-    pub fn of(cluster: &TestCluster) -> Clocks {
+impl NodeClocks {
+    /// Creates a controller for the clocks of nodes started with [`NodeClocks::spawn`].
+    pub fn new(cluster: &TestCluster) -> NodeClocks {
         let directory = cluster.directory().join("clocks");
         fs::create_dir_all(&directory).unwrap();
-        Clocks { directory }
+        NodeClocks { directory }
     }
 
     /// Starts a node with an adjustable clock. The offset persists across restarts.
     pub fn spawn(&self, cluster: &mut TestCluster, node: u16) {
-        let clock = self.of_node(node);
-        if !clock.exists() {
-            self.set(node, 0);
+        let clock_file = self.offset_file(node);
+        if !clock_file.exists() {
+            self.set_offset(node, 0);
         }
-        let libraries = format!("{}:{}", interposer::clock().display(), interposer::packets().display());
-        let packets = packets::file(cluster, node);
-        cluster.spawn_in(node, &[("LD_PRELOAD", libraries.into()), ("CLOCK_AHEAD", clock), ("LARGE_LOST", packets)]);
+        let libraries =
+            format!("{}:{}", interposer::clock_skew_library().display(), interposer::packet_loss_library().display());
+        let packet_loss_file = packets::control_file(cluster, node);
+        cluster.spawn_with_env(
+            node,
+            &[("LD_PRELOAD", libraries.into()), ("CLOCK_AHEAD", clock_file), ("LARGE_LOST", packet_loss_file)],
+        );
     }
 
     /// Sets a node's clock offset in seconds. Positive values run ahead of real time, negative values behind.
-    pub fn set(&self, node: u16, ahead_s: i64) {
+    pub fn set_offset(&self, node: u16, offset_secs: i64) {
         // The node memory-maps this file, so it must never be truncated.
-        let file = File::options().create(true).truncate(false).write(true).open(self.of_node(node)).unwrap();
-        file.write_all_at(&ahead_s.to_ne_bytes(), 0).unwrap();
+        let file = File::options().create(true).truncate(false).write(true).open(self.offset_file(node)).unwrap();
+        file.write_all_at(&offset_secs.to_ne_bytes(), 0).unwrap();
     }
 
-    fn of_node(&self, node: u16) -> PathBuf {
+    fn offset_file(&self, node: u16) -> PathBuf {
         self.directory.join(format!("{node}"))
     }
 }

@@ -7,17 +7,17 @@ use std::path::PathBuf;
 use crate::TestCluster;
 
 /// Returns the file that toggles packet loss for a node, creating it if necessary.
-pub fn file(cluster: &TestCluster, node: u16) -> PathBuf {
-    let file = cluster.directory().join(format!("large-lost-{node}"));
-    if !file.exists() {
-        fs::write(&file, [0]).unwrap();
+pub fn control_file(cluster: &TestCluster, node: u16) -> PathBuf {
+    let path = cluster.directory().join(format!("large-lost-{node}"));
+    if !path.exists() {
+        fs::write(&path, [0]).unwrap();
     }
-    file
+    path
 }
 
 /// Enables or disables dropping of a node's large packets.
-pub fn lose_large(cluster: &TestCluster, node: u16, is_so: bool) {
+pub fn set_drop_large(cluster: &TestCluster, node: u16, is_enabled: bool) {
     // The node memory-maps this file, so it must never be truncated.
-    let file = File::options().write(true).open(file(cluster, node)).unwrap();
-    file.write_all_at(&[u8::from(is_so)], 0).unwrap();
+    let file = File::options().write(true).open(control_file(cluster, node)).unwrap();
+    file.write_all_at(&[u8::from(is_enabled)], 0).unwrap();
 }

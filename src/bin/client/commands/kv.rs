@@ -4,12 +4,12 @@ use std::io::Read;
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, Item, MOST_VALUE_BYTES, Written, text_or_base64};
+use image_cloud_base::protocol::kv::{Batch, BatchOperation, KvItem, MAX_VALUE_BYTES, WriteResponse, text_or_base64};
 use image_cloud_base::protocol::ledger::KvResult;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::user::Date;
-use image_cloud_base::units::parse::{duration, whole};
-use image_cloud_client::api::fresh_id;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::units::parse::{integer_parser, parse_duration};
+use image_cloud_client::api::new_request_id;
 use image_cloud_client::{Cluster, Consistency};
 use serde::Serialize;
 
@@ -30,7 +30,7 @@ pub struct WriteArguments {
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
     /// Time to keep retrying (loss of quorum is reported immediately)
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -47,7 +47,7 @@ pub struct ReadArguments {
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
     /// Time to keep retrying (loss of quorum is reported immediately)
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -75,7 +75,7 @@ pub struct SetArguments {
     #[arg(allow_negative_numbers = true)]
     pub value: String,
     /// Time to live, e.g. 30s
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub expires: Option<Duration>,
     /// Set the key only if it does not exist
     #[arg(long)]
@@ -194,32 +194,32 @@ pub struct WatchArguments {
 pub async fn watch(arguments: &WatchArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let mut watch = target.open(None)?.watch(&arguments.prefix, arguments.after);
     loop {
-        let changed = watch.next().await?;
-        print_line(&match (arguments.output, &changed.item) {
-            (Format::Json, _) => json_line(&changed)?,
-            (Format::Table, None) => format!("{:>8}  gone  {}", changed.revision, changed.key),
+        let change = watch.next().await?;
+        print_line(&match (arguments.output, &change.item) {
+            (Format::Json, _) => json_line(&change)?,
+            (Format::Table, None) => format!("{:>8}  gone  {}", change.revision, change.key),
             (Format::Table, Some(item)) => {
-                format!("{:>8}  set   {} = {}", changed.revision, changed.key, value_for_people(item))
+                format!("{:>8}  set   {} = {}", change.revision, change.key, display_value(item))
             }
         })?;
     }
 }
 
-fn value_for_people(item: &Item) -> String {
+fn display_value(item: &KvItem) -> String {
     match (&item.value, &item.value_base64) {
-        (Some(text), _) => shortened(text),
-        (None, coded) => format!("base64:{}", shortened(coded.as_deref().unwrap_or_default())),
+        (Some(text), _) => truncate_for_display(text),
+        (None, encoded) => format!("base64:{}", truncate_for_display(encoded.as_deref().unwrap_or_default())),
     }
 }
 
 fn parse_integer(text: &str) -> Result<i64, String> {
-    whole(i64::MIN..=i64::MAX)(text)
+    integer_parser(i64::MIN..=i64::MAX)(text)
 }
 
 pub async fn set(arguments: SetArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let SetArguments { key, value, expires, if_absent, write } = arguments;
     let (value, value_base64) = if value == "-" { read_stdin()? } else { (Some(value), None) };
-    let expires_in_ms = expires.map(|time| time.as_millis() as u64);
+    let expires_in_ms = expires.map(|ttl| ttl.as_millis() as u64);
     let mut operations = Vec::new();
     if if_absent {
         operations.push(BatchOperation::Require {
@@ -230,15 +230,15 @@ pub async fn set(arguments: SetArguments, target: &TargetArguments) -> Result<()
         });
     }
     operations.push(BatchOperation::Put { key, value, value_base64, expires_in_ms });
-    let written = send(operations, &write, target).await?;
-    print_written(&written, &write, "set")
+    let response = send(operations, &write, target).await?;
+    print_write_result(&response, &write, "set")
 }
 
 pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let GetArguments { key, raw, read } = arguments;
-    let cluster = open_at(read.node, target, read.timeout).await?;
+    let cluster = connect(read.node, target, read.timeout).await?;
     let value = cluster.get_key(&key, read.consistency()).await?;
-    say_who_leads(read.node, &cluster).await;
+    report_coordinator(read.node, &cluster).await;
     let Some(value) = value else {
         return Err(CommandError::new(Exit::NotFound, format!("there is no key {key:?}")));
     };
@@ -246,7 +246,7 @@ pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<()
         return print_bytes(&value.bytes);
     }
     if read.output == Format::Json {
-        let found = image_cloud_base::protocol::ledger::KeyValue {
+        let entry = image_cloud_base::protocol::ledger::KeyValue {
             key: key.into(),
             value: value.bytes,
             create_revision: value.create_revision,
@@ -254,7 +254,7 @@ pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<()
             version: value.version,
             expires: value.expires,
         };
-        return print_line(&json_line(&GetResult { item: Item::from(found), commit: value.commit })?);
+        return print_line(&json_line(&GetResult { item: KvItem::from(entry), commit: value.commit })?);
     }
     print_bytes(&[&value.bytes[..], b"\n"].concat())
 }
@@ -262,23 +262,23 @@ pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<()
 #[derive(Serialize)]
 struct GetResult {
     #[serde(flatten)]
-    item: Item,
+    item: KvItem,
     commit: u64,
 }
 
 pub async fn delete(arguments: DeleteArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let DeleteArguments { key, write } = arguments;
-    let written = send(vec![BatchOperation::Delete { key: key.clone() }], &write, target).await?;
-    if written.results.first() == Some(&KvResult::Deleted(false)) {
+    let response = send(vec![BatchOperation::Delete { key: key.clone() }], &write, target).await?;
+    if response.results.first() == Some(&KvResult::Deleted(false)) {
         return Err(CommandError::new(Exit::NotFound, format!("there was no key {key:?}")));
     }
-    print_written(&written, &write, "deleted")
+    print_write_result(&response, &write, "deleted")
 }
 
 pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let ListArguments { prefix, read } = arguments;
-    let cluster = open_at(read.node, target, read.timeout).await?;
-    let mut items: Vec<Item> = Vec::new();
+    let cluster = connect(read.node, target, read.timeout).await?;
+    let mut items: Vec<KvItem> = Vec::new();
     loop {
         let after = items.last().map(|item| item.key.clone());
         let page = cluster.list_keys(&prefix, after.as_deref(), PAGE_SIZE, read.consistency()).await?;
@@ -287,7 +287,7 @@ pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<
             break;
         }
     }
-    say_who_leads(read.node, &cluster).await;
+    report_coordinator(read.node, &cluster).await;
     if read.output == Format::Json {
         return print_line(&json_line(&items)?);
     }
@@ -295,9 +295,10 @@ pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<
         let mut table = new_table();
         table.set_header(["KEY", "VALUE", "REVISION", "VERSION", "EXPIRES"]);
         for item in &items {
-            let expires = item.expires_unix_ms.map_or_else(|| "never".to_owned(), |at| date(Date(at)));
+            let expires =
+                item.expires_unix_ms.map_or_else(|| "never".to_owned(), |expires_ms| date(UnixMillis(expires_ms)));
             let [revision, version] = [item.mod_revision, item.version].map(|number| number.to_string());
-            table.add_row([item.key.clone(), value_for_people(item), revision, version, expires]);
+            table.add_row([item.key.clone(), display_value(item), revision, version, expires]);
         }
         table
     };
@@ -312,134 +313,133 @@ pub async fn cas(arguments: CasArguments, target: &TargetArguments) -> Result<()
         None => (None, Some(expected)),
     };
     if expected.is_some() == revision.is_some() {
-        let text = "cas needs the expected value and the new one, or --revision and the new one";
-        return Err(CommandError::new(Exit::Usage, text));
+        let message = "cas needs the expected value and the new one, or --revision and the new one";
+        return Err(CommandError::new(Exit::Usage, message));
     }
     let operations = vec![
         BatchOperation::Require { key: key.clone(), present: None, mod_revision: revision, value: expected.clone() },
         BatchOperation::Put { key: key.clone(), value: new, value_base64: None, expires_in_ms: None },
     ];
-    let written = match send(operations, &write, target).await {
-        Err(refused) => {
+    let response = match send(operations, &write, target).await {
+        Err(error) => {
             let would_match = |value: &str| expected.as_deref() == Some(value);
-            return Err(explain_invisible_characters(refused, &key, would_match, &write, target).await);
+            return Err(explain_invisible_characters(error, &key, would_match, &write, target).await);
         }
-        Ok(written) => written,
+        Ok(response) => response,
     };
-    print_written(&written, &write, "swapped")
+    print_write_result(&response, &write, "swapped")
 }
 
 pub async fn incr(arguments: IncrArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let IncrArguments { key, by, floor, write } = arguments;
-    let written = match send(vec![BatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
-        Err(refused) => {
+    let response = match send(vec![BatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
+        Err(error) => {
             let would_match = |value: &str| value.parse::<i64>().is_ok();
-            return Err(explain_invisible_characters(refused, &key, would_match, &write, target).await);
+            return Err(explain_invisible_characters(error, &key, would_match, &write, target).await);
         }
-        Ok(written) => written,
+        Ok(response) => response,
     };
-    match (write.output, written.results.first()) {
+    match (write.output, response.results.first()) {
         (Format::Table, Some(KvResult::Sum(sum))) => print_line(&sum.to_string()),
-        _ => print_values(&written, write.output),
+        _ => print_values(&response, write.output),
     }
 }
 
 /// Adds a hint if a write failed only because of invisible characters around the stored value, such as the trailing
 /// newline from `echo`.
 async fn explain_invisible_characters(
-    mut refused: CommandError,
+    mut error: CommandError,
     key: &str,
     would_match: impl Fn(&str) -> bool,
     write: &WriteArguments,
     target: &TargetArguments,
 ) -> CommandError {
-    let is_conflict = refused.refusal.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
+    let is_conflict = error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
     if is_conflict
         && let Ok(cluster) = target.open(Some(write.timeout))
         && let Ok(Some(value)) = cluster.get_key(key, Consistency::Linearizable).await
         && let Ok(value) = std::str::from_utf8(&value.bytes)
-        && let meant = value.trim_matches(|letter: char| letter.is_whitespace() || letter == '\u{feff}')
-        && meant != value
-        && would_match(meant)
-        && let Some(text) = &mut refused.text
+        && let trimmed = value.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
+        && trimmed != value
+        && would_match(trimmed)
+        && let Some(message) = &mut error.message
     {
-        let surplus = match value.strip_suffix('\n') {
-            Some(line) if line == meant => "ends with a line feed, as `echo` writes it",
+        let description = match value.strip_suffix('\n') {
+            Some(line) if line == trimmed => "ends with a line feed, as `echo` writes it",
             _ => "has spaces or line ends around it, which nobody sees",
         };
-        *text += &format!("; the value {surplus}: set it anew, with `printf` or as an argument");
+        *message += &format!("; the value {description}: set it anew, with `printf` or as an argument");
     }
-    refused
+    error
 }
 
 async fn send(
     operations: Vec<BatchOperation>,
     write: &WriteArguments,
     target: &TargetArguments,
-) -> Result<Written, CommandError> {
-    let cluster = open_at(write.node, target, write.timeout).await?;
-    let id = write.request_id.unwrap_or_else(fresh_id);
-    let written = cluster.write(id, &Batch { operations }).await.map_err(|error| {
-        let is_open = error.refusal() == Some(ProblemCode::OutcomeUnknown);
+) -> Result<WriteResponse, CommandError> {
+    let cluster = connect(write.node, target, write.timeout).await?;
+    let id = write.request_id.unwrap_or_else(new_request_id);
+    let response = cluster.write(id, &Batch { operations }).await.map_err(|error| {
+        let is_outcome_unknown = error.problem_code() == Some(ProblemCode::OutcomeUnknown);
         let error = CommandError::from(error);
-        if is_open { error.left_open(id) } else { error }
+        if is_outcome_unknown { error.with_unknown_outcome(id) } else { error }
     })?;
-    say_who_leads(write.node, &cluster).await;
-    Ok(written)
+    report_coordinator(write.node, &cluster).await;
+    Ok(response)
 }
 
 /// Creates a cluster client, restricted to `node` if one is given.
-async fn open_at(node: Option<NodeId>, target: &TargetArguments, timeout: Duration) -> Result<Cluster, CommandError> {
+async fn connect(node: Option<NodeId>, target: &TargetArguments, timeout: Duration) -> Result<Cluster, CommandError> {
     let cluster = target.open(Some(timeout))?;
     match node {
         None => Ok(cluster),
-        Some(node) => Ok(cluster.only(node).await?),
+        Some(node) => Ok(cluster.for_node(node).await?),
     }
 }
 
 /// With `--node`, reports the responding node and the coordinator.
-async fn say_who_leads(asked: Option<NodeId>, cluster: &Cluster) {
-    let Some(asked) = asked else { return };
-    match cluster.coordinator_by_their_word().await {
-        Some(leader) if leader.node == asked => eprintln!("node {asked} answered; it leads, in term {}", leader.term),
-        Some(leader) => eprintln!("node {asked} answered; node {} leads, in term {}", leader.node, leader.term),
-        None => eprintln!("node {asked} answered; it knows of no leader"),
+async fn report_coordinator(node: Option<NodeId>, cluster: &Cluster) {
+    let Some(node) = node else { return };
+    match cluster.reported_coordinator().await {
+        Some(leader) if leader.node == node => eprintln!("node {node} answered; it leads, in term {}", leader.term),
+        Some(leader) => eprintln!("node {node} answered; node {} leads, in term {}", leader.node, leader.term),
+        None => eprintln!("node {node} answered; it knows of no leader"),
     }
 }
 
-fn print_written(written: &Written, write: &WriteArguments, what: &str) -> Result<(), CommandError> {
+fn print_write_result(response: &WriteResponse, write: &WriteArguments, verb: &str) -> Result<(), CommandError> {
     if write.output == Format::Json {
-        return print_line(&json_line(written)?);
+        return print_line(&json_line(response)?);
     }
-    eprintln!("{what} in revision {}, commit {}", written.revision, written.commit);
+    eprintln!("{verb} in revision {}, commit {}", response.revision, response.commit);
     Ok(())
 }
 
 /// Reads stdin as text or, if it is not valid UTF-8, as base64.
 fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     let mut bytes = Vec::new();
-    let limit = MOST_VALUE_BYTES as u64 + 1;
-    std::io::stdin()
-        .take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(|error| CommandError::file("cannot read standard input", &error, "give the value as an argument"))?;
+    let limit = MAX_VALUE_BYTES as u64 + 1;
+    std::io::stdin().take(limit).read_to_end(&mut bytes).map_err(|error| {
+        CommandError::from_io("cannot read standard input", &error, "give the value as an argument")
+    })?;
     if bytes.len() as u64 == limit {
-        let text = format!("the value has more than {MOST_VALUE_BYTES} bytes, which no node takes");
-        return Err(CommandError::new(Exit::Failed, text));
+        let message = format!("the value has more than {MAX_VALUE_BYTES} bytes, which no node takes");
+        return Err(CommandError::new(Exit::Failure, message));
     }
     Ok(text_or_base64(&bytes))
 }
 
 /// Flattens `text` to one line and truncates it to 60 characters.
-fn shortened(text: &str) -> String {
-    let visible = |character: char| match character {
+fn truncate_for_display(text: &str) -> String {
+    let to_printable = |character: char| match character {
         '\n' => '↵',
         other if other.is_control() => ' ',
         other => other,
     };
-    let line: String = text.chars().map(visible).collect();
+    let line: String = text.chars().map(to_printable).collect();
     match line.char_indices().nth(60) {
-        Some((at, _)) => format!("{}…", &line[..at]),
+        Some((offset, _)) => format!("{}…", &line[..offset]),
         None => line,
     }
 }

@@ -11,67 +11,67 @@ use rustyline::{Context, Helper};
 
 use crate::args;
 
-pub struct Completion;
+pub struct ShellCompleter;
 
-impl Completer for Completion {
+impl Completer for ShellCompleter {
     type Candidate = Pair;
 
     fn complete(&self, line: &str, position: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
         let start = start_of_last_word(&line[..position]);
-        let candidates = candidates(&line[..start], &line[start..position]).unwrap_or_default();
-        let end = |text: &str| if candidates.len() == 1 && !text.ends_with('/') { " " } else { "" };
-        let pair = |text: &String| Pair { display: text.clone(), replacement: escaped(text) + end(text) };
+        let candidates = find_candidates(&line[..start], &line[start..position]).unwrap_or_default();
+        let suffix = |text: &str| if candidates.len() == 1 && !text.ends_with('/') { " " } else { "" };
+        let pair = |text: &String| Pair { display: text.clone(), replacement: escape_word(text) + suffix(text) };
         Ok((start, candidates.iter().map(pair).collect()))
     }
 }
 
-impl Hinter for Completion {
+impl Hinter for ShellCompleter {
     type Hint = String;
 }
 
-impl Highlighter for Completion {}
-impl Validator for Completion {}
-impl Helper for Completion {}
+impl Highlighter for ShellCompleter {}
+impl Validator for ShellCompleter {}
+impl Helper for ShellCompleter {}
 
 /// Returns the byte offset of the last word.
 fn start_of_last_word(line: &str) -> usize {
     // Quoted or escaped whitespace is part of the word.
-    let is_between = |at: &usize| shlex::split(&line[..*at]).is_some();
-    line.rmatch_indices([' ', '\t', '\n']).map(|(at, _)| at).find(is_between).map_or(0, |at| at + 1)
+    let is_separator = |index: &usize| shlex::split(&line[..*index]).is_some();
+    line.rmatch_indices([' ', '\t', '\n']).map(|(index, _)| index).find(is_separator).map_or(0, |index| index + 1)
 }
 
 /// Returns the completions for `prefix`, or `None` if the line cannot be parsed.
-fn candidates(before: &str, prefix: &str) -> Option<Vec<String>> {
-    let mut words = shlex::split(before)?;
+fn find_candidates(preceding: &str, prefix: &str) -> Option<Vec<String>> {
+    let mut words = shlex::split(preceding)?;
     if words.first().is_none_or(|word| word != "client") {
         words.insert(0, "client".to_owned());
     }
-    let closed = ["", "\"", "'"].iter().find_map(|quote| shlex::split(&format!("{prefix}{quote}")));
-    let prefix = closed?.pop().unwrap_or_default();
-    let place = words.len();
+    let prefix_words = ["", "\"", "'"].iter().find_map(|quote| shlex::split(&format!("{prefix}{quote}")));
+    let prefix = prefix_words?.pop().unwrap_or_default();
+    let word_index = words.len();
     words.push(prefix.clone());
     let words = words.into_iter().map(Into::into).collect();
-    let found = complete(&mut command_line(), words, place, Some(Path::new("."))).ok()?;
-    let text = |candidate: &CompletionCandidate| candidate.get_value().to_str().map(str::to_owned);
+    let completions = complete(&mut command_line(), words, word_index, Some(Path::new("."))).ok()?;
+    let to_text = |candidate: &CompletionCandidate| candidate.get_value().to_str().map(str::to_owned);
     // File names are untrusted: control characters could inject terminal escape sequences.
-    let is_text = |text: &String| !text.contains(char::is_control);
-    let mut found: Vec<String> = found.iter().filter_map(text).filter(is_text).collect();
-    if prefix.is_empty() && found.iter().any(|text| !text.starts_with('-')) {
+    let is_printable = |text: &String| !text.contains(char::is_control);
+    let mut completions: Vec<String> = completions.iter().filter_map(to_text).filter(is_printable).collect();
+    if prefix.is_empty() && completions.iter().any(|text| !text.starts_with('-')) {
         // Suggest flags only after a dash, and omit ".", which is rarely wanted.
-        found.retain(|text| !text.starts_with('-') && text != ".");
+        completions.retain(|text| !text.starts_with('-') && text != ".");
     }
-    Some(found)
+    Some(completions)
 }
 
 /// Returns the CLI definition plus the shell-only `exit` command.
 fn command_line() -> clap::Command {
     let exit = clap::Command::new("exit").visible_alias("quit");
-    args::command_line().subcommand(exit).mut_subcommand("shell", |shell| shell.hide(true))
+    args::build_command().subcommand(exit).mut_subcommand("shell", |shell| shell.hide(true))
 }
 
 /// Escapes `text` so that it parses as a single word.
-fn escaped(text: &str) -> String {
-    escape(text.to_owned(), Some('\\'), |letter| matches!(letter, ' ' | '"' | '\'' | '\\' | '#'), Quote::None)
+fn escape_word(text: &str) -> String {
+    escape(text.to_owned(), Some('\\'), |character| matches!(character, ' ' | '"' | '\'' | '\\' | '#'), Quote::None)
 }
 
 #[cfg(test)]
@@ -81,23 +81,23 @@ mod tests {
     use super::*;
 
     /// Returns the suggestions for Tab at the end of `line`.
-    fn shown(line: &str) -> Vec<String> {
+    fn suggestions(line: &str) -> Vec<String> {
         let history = MemHistory::new();
-        let (_, pairs) = Completion.complete(line, line.len(), &Context::new(&history)).unwrap();
+        let (_, pairs) = ShellCompleter.complete(line, line.len(), &Context::new(&history)).unwrap();
         pairs.into_iter().map(|pair| pair.display).collect()
     }
 
     /// Returns `line` after completing its only candidate.
-    fn completed(line: &str) -> String {
+    fn complete_line(line: &str) -> String {
         let history = MemHistory::new();
-        let (start, pairs) = Completion.complete(line, line.len(), &Context::new(&history)).unwrap();
+        let (start, pairs) = ShellCompleter.complete(line, line.len(), &Context::new(&history)).unwrap();
         assert_eq!(pairs.len(), 1, "{line}");
         format!("{}{}", &line[..start], pairs[0].replacement)
     }
 
     #[test]
     fn commands_flags_and_values_are_completed() {
-        for (line, whole) in [
+        for (line, expected) in [
             ("stat", "status "),
             ("client stat", "client status "),
             ("members repl", "members replace "),
@@ -108,34 +108,34 @@ mod tests {
             ("--nodes 127.0.0.1:1 stat", "--nodes 127.0.0.1:1 status "),
             ("exi", "exit "),
         ] {
-            assert_eq!(completed(line), whole);
+            assert_eq!(complete_line(line), expected);
         }
-        let all = shown("");
-        for command in args::command_line().get_subcommands().filter(|command| command.get_name() != "shell") {
-            assert!(all.iter().any(|shown| shown == command.get_name()), "{}", command.get_name());
+        let all = suggestions("");
+        for command in args::build_command().get_subcommands().filter(|command| command.get_name() != "shell") {
+            assert!(all.iter().any(|suggestion| suggestion == command.get_name()), "{}", command.get_name());
         }
     }
 
     #[test]
     fn file_names_are_completed_where_a_path_is_expected() {
         let directory = tempfile::tempdir().unwrap();
-        let place = directory.path().to_str().unwrap();
+        let dir_path = directory.path().to_str().unwrap();
         for name in ["my cat.jpg", "it's a dog.jpg", "\u{1b}]0;evil\u{7}.jpg"] {
             std::fs::write(directory.path().join(name), "").unwrap();
         }
         std::fs::create_dir(directory.path().join("photos")).unwrap();
         for prefix in ["my", "\"my c", "'my ca", "my\\ c"] {
             let line = match prefix.strip_prefix(['"', '\'']) {
-                Some(rest) => format!("encrypt {}{place}/{rest}", &prefix[..1]),
-                None => format!("encrypt {place}/{prefix}"),
+                Some(rest) => format!("encrypt {}{dir_path}/{rest}", &prefix[..1]),
+                None => format!("encrypt {dir_path}/{prefix}"),
             };
-            assert_eq!(completed(&line), format!("encrypt {place}/my\\ cat.jpg "));
+            assert_eq!(complete_line(&line), format!("encrypt {dir_path}/my\\ cat.jpg "));
         }
         assert_eq!(
-            completed(&format!("view --input={place}/it")),
-            format!("view --input={place}/it\\'s\\ a\\ dog.jpg ")
+            complete_line(&format!("view --input={dir_path}/it")),
+            format!("view --input={dir_path}/it\\'s\\ a\\ dog.jpg ")
         );
-        assert_eq!(completed(&format!("view -i {place}/ph")), format!("view -i {place}/photos/"));
-        assert_eq!(shown(&format!("encrypt {place}/")).len(), 3);
+        assert_eq!(complete_line(&format!("view -i {dir_path}/ph")), format!("view -i {dir_path}/photos/"));
+        assert_eq!(suggestions(&format!("encrypt {dir_path}/")).len(), 3);
     }
 }

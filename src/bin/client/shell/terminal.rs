@@ -14,69 +14,69 @@ use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::completion::Completion;
-use super::{Arguments, Outcome, Shell};
+use super::completion::ShellCompleter;
+use super::{Arguments, LineOutcome, Shell};
 use crate::support::exit::{CommandError, Exit};
 use crate::support::keystore::StoreArguments;
 use crate::support::target::TargetArguments;
 
-const HISTORY_LINES: usize = 1000;
+const MAX_HISTORY_LINES: usize = 1000;
 
 /// How long the prompt waits for a leader lookup. Short enough to be imperceptible.
-const LEADER_WAIT: Duration = Duration::from_millis(100);
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Polling interval for the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the interactive read-eval loop.
-pub async fn typed(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run_interactive(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let shell = Shell::new(arguments, target);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
-    tokio::spawn(end_on_sigterm(crate::support::signals::watch(SignalKind::terminate())?));
+    tokio::spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::terminate())?));
     let (sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
-    tokio::spawn(follow_leader(target.clone(), sender, poll_now.clone()));
-    let mut editor = editor().map_err(no_terminal)?;
+    tokio::spawn(watch_leader(target.clone(), sender, poll_now.clone()));
+    let mut editor = new_editor().map_err(terminal_error)?;
     let history = load_history(&mut editor, &arguments.user.keys.store);
     eprintln!("`help` lists the commands, Tab completes them, Ctrl-D ends the shell.");
     // If the lookup times out, show the prompt without the leader.
-    let _ = timeout(LEADER_WAIT, prompt.changed()).await;
+    let _ = timeout(LEADER_LOOKUP_TIMEOUT, prompt.changed()).await;
     loop {
         let text = prompt.borrow_and_update().clone();
-        let typed = match editor.readline(&text) {
-            Ok(typed) => typed,
+        let input = match editor.readline(&text) {
+            Ok(input) => input,
             Err(ReadlineError::Interrupted) => continue,
             Err(ReadlineError::Eof) => return Ok(()),
-            Err(error) => return Err(no_terminal(error)),
+            Err(error) => return Err(terminal_error(error)),
         };
-        if editor.add_history_entry(&typed).is_ok_and(|is_new| is_new)
+        if editor.add_history_entry(&input).is_ok_and(|is_new| is_new)
             && let Some(path) = &history
         {
             // Ignore failures to write the history, e.g. on a full disk.
             let _ = editor.append_history(path);
         }
         // Pasted text may have several lines.
-        for line in typed.lines() {
+        for line in input.lines() {
             match run_until_interrupted(&shell, line).await? {
-                Outcome::End => return Ok(()),
-                Outcome::Failed(Exit::Interrupted) => break,
-                Outcome::Done | Outcome::Failed(_) => {}
+                LineOutcome::Quit => return Ok(()),
+                LineOutcome::Failed(Exit::Interrupted) => break,
+                LineOutcome::Done | LineOutcome::Failed(_) => {}
             }
         }
         // The command may have changed the leader, so refresh the prompt.
         prompt.mark_unchanged();
         poll_now.notify_one();
-        let _ = timeout(LEADER_WAIT, prompt.changed()).await;
+        let _ = timeout(LEADER_LOOKUP_TIMEOUT, prompt.changed()).await;
     }
 }
 
-fn no_terminal(error: ReadlineError) -> CommandError {
-    CommandError::new(Exit::Failed, format!("cannot read from the terminal: {error}"))
+fn terminal_error(error: ReadlineError) -> CommandError {
+    CommandError::new(Exit::Failure, format!("cannot read from the terminal: {error}"))
 }
 
 /// Keeps the leader shown in the prompt up to date, even while a command is running.
-async fn follow_leader(target: TargetArguments, prompt: watch::Sender<String>, poll_now: Arc<Notify>) {
+async fn watch_leader(target: TargetArguments, prompt: watch::Sender<String>, poll_now: Arc<Notify>) {
     let pause = async || {
         let _ = timeout(LEADER_POLL_INTERVAL, poll_now.notified()).await;
     };
@@ -101,9 +101,10 @@ async fn follow_leader(target: TargetArguments, prompt: watch::Sender<String>, p
 }
 
 /// Runs a line until it completes or the user presses Ctrl-C.
-async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, CommandError> {
-    let mut interrupt = crate::support::signals::watch(SignalKind::interrupt())?;
-    let blocked = tokio::spawn(end_if_blocked(crate::support::signals::watch(SignalKind::interrupt())?));
+async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<LineOutcome, CommandError> {
+    let mut interrupt = crate::support::signals::listen_for_signal(SignalKind::interrupt())?;
+    let watchdog =
+        tokio::spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::interrupt())?));
     let running = shell.run(line.as_bytes(), "");
     tokio::pin!(running);
     let outcome = tokio::select! {
@@ -113,45 +114,45 @@ async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<Outcome, Com
             eprintln!();
             if crate::support::signals::IS_SERVING.load(Ordering::Relaxed) {
                 // `client serve` also received the signal. Give it time to deregister from the cluster.
-                let _ = timeout(crate::support::signals::TIME_TO_LEAVE, running).await;
+                let _ = timeout(crate::support::signals::SERVE_EXIT_TIMEOUT, running).await;
                 crate::support::signals::IS_SERVING.store(false, Ordering::Relaxed);
             }
-            Outcome::Failed(Exit::Interrupted)
+            LineOutcome::Failed(Exit::Interrupted)
         }
     };
-    blocked.abort();
+    watchdog.abort();
     Ok(outcome)
 }
 
 /// Exits on SIGTERM, after giving `client serve` time to deregister from the cluster.
-async fn end_on_sigterm(mut terminate: Signal) {
+async fn exit_on_sigterm(mut terminate: Signal) {
     terminate.recv().await;
-    let end = now() + crate::support::signals::TIME_TO_LEAVE;
-    while crate::support::signals::IS_SERVING.load(Ordering::Relaxed) && now() < end {
-        sleep(LEADER_WAIT).await;
+    let deadline = now() + crate::support::signals::SERVE_EXIT_TIMEOUT;
+    while crate::support::signals::IS_SERVING.load(Ordering::Relaxed) && now() < deadline {
+        sleep(LEADER_LOOKUP_TIMEOUT).await;
     }
     std::process::exit(Exit::Terminated as i32);
 }
 
 /// Exits on the second Ctrl-C. A command that is computing or reading stdin cannot handle the first one until it
 /// finishes.
-async fn end_if_blocked(mut interrupt: Signal) {
+async fn exit_on_second_interrupt(mut interrupt: Signal) {
     interrupt.recv().await;
-    sleep(crate::support::signals::TIME_TO_END).await;
+    sleep(crate::support::signals::EXIT_TIMEOUT).await;
     eprintln!("client: the command ends as soon as it can; Ctrl-C again ends the shell");
     interrupt.recv().await;
     std::process::exit(Exit::Interrupted as i32);
 }
 
-fn editor() -> rustyline::Result<Editor<Completion, FileHistory>> {
-    let config = Config::builder().max_history_size(HISTORY_LINES)?.history_ignore_space(true);
+fn new_editor() -> rustyline::Result<Editor<ShellCompleter, FileHistory>> {
+    let config = Config::builder().max_history_size(MAX_HISTORY_LINES)?.history_ignore_space(true);
     let mut editor = Editor::with_config(config.completion_type(CompletionType::List).build())?;
-    editor.set_helper(Some(Completion));
+    editor.set_helper(Some(ShellCompleter));
     Ok(editor)
 }
 
 /// Loads the shell history and returns its path in the key directory, or `None` if that directory is unavailable.
-fn load_history(editor: &mut Editor<Completion, FileHistory>, store: &StoreArguments) -> Option<PathBuf> {
+fn load_history(editor: &mut Editor<ShellCompleter, FileHistory>, store: &StoreArguments) -> Option<PathBuf> {
     // Creates the directory with owner-only permissions.
     store.open().ok()?;
     let path = store.directory().ok()?.join("history");

@@ -12,61 +12,66 @@ use crate::support::exit::{CommandError, Exit};
 use crate::support::output::{Format, json_line, print_line, print_values};
 
 /// Enough to keep a cluster busy while bounding memory use.
-const PICTURES_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_IMAGES: usize = 4;
 
-/// Calls `work` for each item and prints the line it returns. `done` is the verb for the summary, e.g. "encrypted".
+/// Calls `work` for each item and prints the line it returns. `verb` is the verb for the summary, e.g. "encrypted".
 ///
 /// # Errors
-/// See [`Outcome::summary`].
-pub async fn each<'a, T, F>(all: &'a [T], done: &str, work: impl Fn(&'a T) -> F) -> Result<(), CommandError>
+/// See [`BatchOutcome::summarize`].
+pub async fn run_each<'a, T, F>(items: &'a [T], verb: &str, work: impl Fn(&'a T) -> F) -> Result<(), CommandError>
 where
     F: Future<Output = Result<String, CommandError>>,
 {
-    collect(all, work, |line| eprintln!("{line}")).await.summary(done, "pictures")
+    run_batch(items, work, |line| eprintln!("{line}")).await.summarize(verb, "pictures")
 }
 
 /// The results and failures of a batch.
-pub struct Outcome<R> {
+pub struct BatchOutcome<R> {
     /// Successful results, in input order.
     pub results: Vec<R>,
     failures: Vec<CommandError>,
 }
 
-/// Calls `work` for each item, and `show` for each result as it completes.
-pub async fn collect<'a, T, R, F>(all: &'a [T], work: impl Fn(&'a T) -> F, show: impl Fn(&R)) -> Outcome<R>
+/// Calls `work` for each item, and `on_result` for each result as it completes.
+pub async fn run_batch<'a, T, R, F>(
+    items: &'a [T],
+    work: impl Fn(&'a T) -> F,
+    on_result: impl Fn(&R),
+) -> BatchOutcome<R>
 where
     F: Future<Output = Result<R, CommandError>>,
 {
     // `indicatif` hides the bar when there is no terminal.
     let style =
         ProgressStyle::with_template("{bar:30} {pos} of {len}  {elapsed}").unwrap_or(ProgressStyle::default_bar());
-    let bar = if all.len() == 1 { ProgressBar::hidden() } else { ProgressBar::new(all.len() as u64) }.with_style(style);
+    let bar =
+        if items.len() == 1 { ProgressBar::hidden() } else { ProgressBar::new(items.len() as u64) }.with_style(style);
     let work = &work;
-    let started = all.iter().enumerate().map(async |(place, one)| (place, work(one).await));
-    let mut finished = stream::iter(started).buffer_unordered(PICTURES_AT_ONCE);
+    let tasks = items.iter().enumerate().map(async |(index, item)| (index, work(item).await));
+    let mut completed = stream::iter(tasks).buffer_unordered(MAX_CONCURRENT_IMAGES);
     let (mut results, mut failures) = (Vec::new(), Vec::new());
-    while let Some((place, result)) = finished.next().await {
+    while let Some((index, result)) = completed.next().await {
         match result {
             Ok(result) => {
-                bar.suspend(|| show(&result));
-                results.push((place, result));
+                bar.suspend(|| on_result(&result));
+                results.push((index, result));
             }
-            Err(error) => failures.push((place, error)),
+            Err(error) => failures.push((index, error)),
         }
         bar.inc(1);
     }
     bar.finish_and_clear();
-    Outcome { results: in_order(results), failures: in_order(failures) }
+    BatchOutcome { results: sort_by_index(results), failures: sort_by_index(failures) }
 }
 
-fn in_order<T>(mut found: Vec<(usize, T)>) -> Vec<T> {
-    found.sort_by_key(|(place, _)| *place);
-    found.into_iter().map(|(_, one)| one).collect()
+fn sort_by_index<T>(mut indexed: Vec<(usize, T)>) -> Vec<T> {
+    indexed.sort_by_key(|(index, _)| *index);
+    indexed.into_iter().map(|(_, item)| item).collect()
 }
 
-impl<R> Outcome<R> {
+impl<R> BatchOutcome<R> {
     /// Returns all results, or the first failure.
-    pub fn all(self) -> Result<Vec<R>, CommandError> {
+    pub fn into_results(self) -> Result<Vec<R>, CommandError> {
         self.failures.into_iter().next().map_or(Ok(self.results), Err)
     }
 
@@ -74,105 +79,105 @@ impl<R> Outcome<R> {
     ///
     /// # Errors
     /// Lists the failed items with their errors. If all items failed with the same exit code, that code is used.
-    pub fn summary(mut self, done: &str, items: &str) -> Result<(), CommandError> {
-        let (succeeded, all) = (self.results.len(), self.results.len() + self.failures.len());
-        if all == 1 {
+    pub fn summarize(mut self, verb: &str, noun: &str) -> Result<(), CommandError> {
+        let (succeeded, total) = (self.results.len(), self.results.len() + self.failures.len());
+        if total == 1 {
             return self.failures.pop().map_or(Ok(()), Err);
         }
         let Some(first) = self.failures.first() else {
-            eprintln!("{done} all {succeeded} {items}");
+            eprintln!("{verb} all {succeeded} {noun}");
             return Ok(());
         };
-        let is_one_reason = succeeded == 0 && self.failures.iter().all(|error| error.exit == first.exit);
-        let exit = if is_one_reason { first.exit } else { Exit::Failed };
-        let why: Vec<&str> = self.failures.iter().filter_map(|error| error.text.as_deref()).collect();
-        let text = format!("{done} {succeeded} of {all} {items}; not these:\n  {}", why.join("\n  "));
+        let has_common_exit_code = succeeded == 0 && self.failures.iter().all(|error| error.exit == first.exit);
+        let exit = if has_common_exit_code { first.exit } else { Exit::Failure };
+        let messages: Vec<&str> = self.failures.iter().filter_map(|error| error.message.as_deref()).collect();
+        let text = format!("{verb} {succeeded} of {total} {noun}; not these:\n  {}", messages.join("\n  "));
         Err(CommandError::new(exit, text))
     }
 }
 
 /// Calls `work` for each image. With multiple images, errors are prefixed with the path.
-pub async fn ask<'a, A>(
-    pictures: &'a [PathBuf],
+pub async fn run_per_image<'a, A>(
+    paths: &'a [PathBuf],
     work: impl AsyncFn(&'a Path) -> Result<A, CommandError>,
-    show: impl Fn(&(&'a Path, A)),
-) -> Outcome<(&'a Path, A)> {
-    let ask = async |picture: &'a PathBuf| match work(picture).await {
-        Ok(answer) => Ok((picture.as_path(), answer)),
-        Err(error) if pictures.len() == 1 => Err(error),
-        Err(error) => Err(error.about(picture)),
+    on_result: impl Fn(&(&'a Path, A)),
+) -> BatchOutcome<(&'a Path, A)> {
+    let run_one = async |path: &'a PathBuf| match work(path).await {
+        Ok(value) => Ok((path.as_path(), value)),
+        Err(error) if paths.len() == 1 => Err(error),
+        Err(error) => Err(error.with_path(path)),
     };
-    collect(pictures, ask, show).await
+    run_batch(paths, run_one, on_result).await
 }
 
-impl<'a, A> Outcome<(&'a Path, A)> {
-    /// Applies `change` to each successful result.
-    pub fn map<B>(self, change: impl Fn(A) -> B) -> Outcome<(&'a Path, B)> {
-        let results = self.results.into_iter().map(|(picture, answer)| (picture, change(answer))).collect();
-        Outcome { results, failures: self.failures }
+impl<'a, A> BatchOutcome<(&'a Path, A)> {
+    /// Applies `transform` to each successful result.
+    pub fn map<B>(self, transform: impl Fn(A) -> B) -> BatchOutcome<(&'a Path, B)> {
+        let results = self.results.into_iter().map(|(path, value)| (path, transform(value))).collect();
+        BatchOutcome { results, failures: self.failures }
     }
 }
 
-impl<A: Serialize> Outcome<(&Path, A)> {
+impl<A: Serialize> BatchOutcome<(&Path, A)> {
     /// Prints each result as a line of JSON. With multiple images, each line includes the file name.
     ///
     /// # Errors
-    /// See [`summary`](Self::summary).
-    pub fn print_json(self, done: &str) -> Result<(), CommandError> {
-        let is_one = self.results.len() + self.failures.len() == 1;
-        for (picture, answer) in &self.results {
-            let line = match serde_json::to_value(answer) {
-                Ok(Value::Object(mut fields)) if !is_one => {
-                    fields.insert("file".to_owned(), picture.to_string_lossy().into());
+    /// See [`summarize`](Self::summarize).
+    pub fn print_json(self, verb: &str) -> Result<(), CommandError> {
+        let is_single = self.results.len() + self.failures.len() == 1;
+        for (path, value) in &self.results {
+            let line = match serde_json::to_value(value) {
+                Ok(Value::Object(mut fields)) if !is_single => {
+                    fields.insert("file".to_owned(), path.to_string_lossy().into());
                     json_line(&fields)?
                 }
-                _ => json_line(answer)?,
+                _ => json_line(value)?,
             };
             print_line(&line)?;
         }
-        self.summary(done, "pictures")
+        self.summarize(verb, "pictures")
     }
 }
 
-/// Calls `work` for each image and prints either the JSON value or the human-readable line it returns. `done` is the
+/// Calls `work` for each image and prints either the JSON value or the human-readable line it returns. `verb` is the
 /// verb for the summary.
 ///
 /// # Errors
-/// See [`Outcome::summary`].
-pub async fn answer<'a, A: Serialize>(
-    pictures: &'a [PathBuf],
-    done: &str,
+/// See [`BatchOutcome::summarize`].
+pub async fn run_and_print<'a, A: Serialize>(
+    paths: &'a [PathBuf],
+    verb: &str,
     format: Format,
     work: impl AsyncFn(&'a Path) -> Result<(A, String), CommandError>,
 ) -> Result<(), CommandError> {
-    let show = |(picture, (_, line)): &(&Path, (A, String))| match pictures {
+    let on_result = |(path, (_, line)): &(&Path, (A, String))| match paths {
         _ if format == Format::Json => {}
         [_] => eprintln!("{line}"),
-        _ => eprintln!("{}: {line}", picture.display()),
+        _ => eprintln!("{}: {line}", path.display()),
     };
-    let outcome = ask(pictures, work, show).await.map(|(answer, _)| answer);
-    if format == Format::Json { outcome.print_json(done) } else { outcome.summary(done, "pictures") }
+    let outcome = run_per_image(paths, work, on_result).await.map(|(value, _)| value);
+    if format == Format::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "pictures") }
 }
 
 /// Calls `work` for each image and prints each result as a table or a line of JSON.
 ///
 /// # Errors
-/// See [`Outcome::summary`].
-pub async fn show_values<'a, A: Serialize>(
-    pictures: &'a [PathBuf],
-    done: &str,
+/// See [`BatchOutcome::summarize`].
+pub async fn run_and_print_values<'a, A: Serialize>(
+    paths: &'a [PathBuf],
+    verb: &str,
     format: Format,
     work: impl AsyncFn(&'a Path) -> Result<A, CommandError>,
 ) -> Result<(), CommandError> {
-    let outcome = ask(pictures, work, |_| ()).await;
+    let outcome = run_per_image(paths, work, |_| ()).await;
     if format == Format::Json {
-        return outcome.print_json(done);
+        return outcome.print_json(verb);
     }
-    for (picture, values) in &outcome.results {
-        if pictures.len() > 1 {
-            print_line(&picture.to_string_lossy())?;
+    for (path, values) in &outcome.results {
+        if paths.len() > 1 {
+            print_line(&path.to_string_lossy())?;
         }
         print_values(values, format)?;
     }
-    outcome.summary(done, "pictures")
+    outcome.summarize(verb, "pictures")
 }

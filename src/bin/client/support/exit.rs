@@ -9,11 +9,11 @@ use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_client::keystore::LeaseError;
-use image_cloud_client::p2p::PeerError;
+use image_cloud_client::p2p::TransferError;
 use image_cloud_client::runner::RunnerError;
-use image_cloud_client::sharing::PeopleError;
+use image_cloud_client::sharing::SharingError;
 use image_cloud_client::sharing::output_file::SinkError;
-use image_cloud_client::{AttemptError, ClientError, RequestFailed};
+use image_cloud_client::{AttemptError, ClientError, JobError};
 use image_cloud_image::ImageError;
 use serde_json::json;
 
@@ -23,13 +23,13 @@ use crate::support::output_format::Format;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    Done = 0,
-    Failed = 1,
+    Success = 0,
+    Failure = 1,
     Usage = 2,
     NotFound = 3,
     Unavailable = 4,
     Denied = 5,
-    Damaged = 6,
+    Corrupt = 6,
     Interrupted = 130,
     Terminated = 143,
 }
@@ -38,13 +38,13 @@ impl Exit {
     /// The `code` field of a JSON error, used when no node supplied one.
     const fn name(self) -> &'static str {
         match self {
-            Exit::Done => "done",
-            Exit::Failed => "failed",
+            Exit::Success => "done",
+            Exit::Failure => "failed",
             Exit::Usage => "usage",
             Exit::NotFound => "not_found",
             Exit::Unavailable => "unavailable",
             Exit::Denied => "denied",
-            Exit::Damaged => "damaged",
+            Exit::Corrupt => "damaged",
             Exit::Interrupted => "interrupted",
             Exit::Terminated => "terminated",
         }
@@ -62,82 +62,83 @@ impl From<Exit> for ExitCode {
 pub struct CommandError {
     pub exit: Exit,
     /// The message for stderr, or `None` if there is nothing more to report.
-    pub text: Option<String>,
+    pub message: Option<String>,
     /// The error response from a node, if any.
-    pub refusal: Option<Box<Problem>>,
+    pub problem: Option<Box<Problem>>,
     /// Whether the same command may succeed later.
-    pub is_worth_a_retry: bool,
+    pub is_retryable: bool,
     /// Set if the request may have been applied despite the error. Retrying with the same ID is idempotent.
     pub request_id: Option<RequestId>,
 }
 
 impl CommandError {
-    pub fn new(exit: Exit, text: impl Into<String>) -> Self {
-        CommandError { text: Some(text.into()), ..CommandError::quiet(exit) }
+    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+        CommandError { message: Some(message.into()), ..CommandError::silent(exit) }
     }
 
-    pub fn quiet(exit: Exit) -> Self {
-        CommandError { exit, text: None, refusal: None, is_worth_a_retry: exit == Exit::Unavailable, request_id: None }
+    pub fn silent(exit: Exit) -> Self {
+        CommandError { exit, message: None, problem: None, is_retryable: exit == Exit::Unavailable, request_id: None }
     }
 
-    fn from_attempt(error: &AttemptError, text: String) -> Self {
-        let refusal = if let AttemptError::Refused(problem) = error { Some(problem.clone()) } else { None };
-        let is_worth_a_retry = error.is_worth_a_retry();
-        CommandError { refusal, is_worth_a_retry, ..CommandError::new(exit_of_attempt(error), text) }
+    fn from_attempt(error: &AttemptError, message: String) -> Self {
+        let problem = if let AttemptError::Refused(problem) = error { Some(problem.clone()) } else { None };
+        let is_retryable = error.is_retryable();
+        CommandError { problem, is_retryable, ..CommandError::new(exit_for_attempt(error), message) }
     }
 
     /// Prefixes the message with a file path, unless it already contains it.
-    pub fn about(self, picture: &Path) -> Self {
-        let name = picture.display().to_string();
-        let text = self.text.map(|text| if text.contains(&name) { text } else { format!("{name}: {text}") });
-        CommandError { text, ..self }
+    pub fn with_path(self, path: &Path) -> Self {
+        let name = path.display().to_string();
+        let message =
+            self.message.map(|message| if message.contains(&name) { message } else { format!("{name}: {message}") });
+        CommandError { message, ..self }
     }
 
     /// Marks the request's outcome as unknown and adds a hint for retrying safely.
-    pub fn left_open(mut self, id: RequestId) -> Self {
-        if let Some(text) = &mut self.text
-            && !text.contains(&id.to_string())
+    pub fn with_unknown_outcome(mut self, id: RequestId) -> Self {
+        if let Some(message) = &mut self.message
+            && !message.contains(&id.to_string())
         {
-            *text += &format!("; whether it was done is open: repeat it with --request-id {id}");
+            *message += &format!("; whether it was done is open: repeat it with --request-id {id}");
         }
         self.request_id = Some(id);
         self
     }
 
     /// Renders the error for stderr in the command's output format.
-    pub fn line(&self, format: Format) -> Option<String> {
-        let text = self.text.as_ref()?;
+    pub fn render(&self, format: Format) -> Option<String> {
+        let message = self.message.as_ref()?;
         if format == Format::Table {
-            return Some(format!("client: {text}"));
+            return Some(format!("client: {message}"));
         }
-        let refusal = self.refusal.as_deref();
+        let problem = self.problem.as_deref();
         let error = json!({
-            "code": refusal.map_or_else(|| self.exit.name().to_owned(), |problem| problem.code.name()),
-            "message": text,
+            "code": problem.map_or_else(|| self.exit.name().to_owned(), |problem| problem.code.name()),
+            "message": message,
             "exit_code": self.exit as u8,
             // A blind retry would use a new ID and could apply the request twice.
-            "retryable": self.is_worth_a_retry && self.request_id.is_none(),
+            "retryable": self.is_retryable && self.request_id.is_none(),
             "request_id": self.request_id,
-            "retry_after_ms": refusal.and_then(|problem| problem.retry_after_ms),
+            "retry_after_ms": problem.and_then(|problem| problem.retry_after_ms),
         });
         Some(json!({ "error": error }).to_string())
     }
 
-    /// Wraps a file system error. `what` describes the failed operation, e.g. "cannot read cat.jpg".
-    pub fn file(what: impl std::fmt::Display, error: &io::Error, what_to_do: &str) -> Self {
-        CommandError::new(exit_of_io(error), format!("{what}: {error}; {what_to_do}"))
+    /// Wraps a file system error. `context` describes the failed operation, e.g. "cannot read cat.jpg".
+    pub fn from_io(context: impl std::fmt::Display, error: &io::Error, hint: &str) -> Self {
+        CommandError::new(exit_for_io(error), format!("{context}: {error}; {hint}"))
     }
 }
 
-fn exit_of_io(error: &io::Error) -> Exit {
+fn exit_for_io(error: &io::Error) -> Exit {
     match error.kind() {
         io::ErrorKind::NotFound => Exit::NotFound,
         io::ErrorKind::PermissionDenied => Exit::Denied,
-        _ => Exit::Failed,
+        _ => Exit::Failure,
     }
 }
 
-fn exit_of_problem(code: ProblemCode) -> Exit {
+fn exit_for_problem(code: ProblemCode) -> Exit {
     match code {
         ProblemCode::BadRequest | ProblemCode::MethodNotAllowed => Exit::Usage,
         ProblemCode::NotFound => Exit::NotFound,
@@ -146,14 +147,14 @@ fn exit_of_problem(code: ProblemCode) -> Exit {
         | ProblemCode::SignatureRefused
         | ProblemCode::Denied
         | ProblemCode::WrongCluster => Exit::Denied,
-        ProblemCode::BadImage => Exit::Damaged,
+        ProblemCode::BadImage => Exit::Corrupt,
         ProblemCode::TooLarge
         | ProblemCode::TooSlow
         | ProblemCode::CarrierTooSmall
         | ProblemCode::Conflict
         | ProblemCode::Forgotten
         | ProblemCode::StorageFull
-        | ProblemCode::Internal => Exit::Failed,
+        | ProblemCode::Internal => Exit::Failure,
         ProblemCode::Busy
         | ProblemCode::NotActive
         | ProblemCode::NoClusterId
@@ -166,21 +167,21 @@ fn exit_of_problem(code: ProblemCode) -> Exit {
     }
 }
 
-fn exit_of_attempt(error: &AttemptError) -> Exit {
+fn exit_for_attempt(error: &AttemptError) -> Exit {
     match error {
-        AttemptError::Refused(problem) => exit_of_problem(problem.code),
+        AttemptError::Refused(problem) => exit_for_problem(problem.code),
         AttemptError::NoNode
         | AttemptError::Timeout(_)
         | AttemptError::Connection(_)
         | AttemptError::Certificate(_)
         | AttemptError::Broken(_)
         | AttemptError::Status(_) => Exit::Unavailable,
-        AttemptError::BadAnswer(_) | AttemptError::AnswerTooLarge { .. } => Exit::Failed,
+        AttemptError::BadAnswer(_) | AttemptError::AnswerTooLarge { .. } => Exit::Failure,
     }
 }
 
-impl From<RequestFailed> for CommandError {
-    fn from(error: RequestFailed) -> Self {
+impl From<JobError> for CommandError {
+    fn from(error: JobError) -> Self {
         CommandError::from_attempt(&error.last, error.to_string())
     }
 }
@@ -189,7 +190,7 @@ impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
         let exit = match &error {
             ClientError::NoNodes | ClientError::BadAddress { .. } | ClientError::NoAuthority { .. } => Exit::Usage,
-            ClientError::NoRuntime | ClientError::Setup(_) => Exit::Failed,
+            ClientError::NoRuntime | ClientError::Setup(_) => Exit::Failure,
             ClientError::UnknownNode { .. } => Exit::NotFound,
             ClientError::NoCoordinator | ClientError::NobodyAnswers { .. } | ClientError::NotYet { .. } => {
                 Exit::Unavailable
@@ -203,7 +204,7 @@ impl From<ClientError> for CommandError {
 impl From<ConfigError> for CommandError {
     fn from(error: ConfigError) -> Self {
         let exit = match &error {
-            ConfigError::Unreadable { source, .. } => exit_of_io(source),
+            ConfigError::Unreadable { source, .. } => exit_for_io(source),
             ConfigError::UnknownNode { .. } => Exit::NotFound,
             ConfigError::Invalid { .. } | ConfigError::Contradiction(_) | ConfigError::Variable(_) => Exit::Usage,
         };
@@ -217,7 +218,7 @@ impl From<RunnerError> for CommandError {
             RunnerError::Config(error) => error.into(),
             RunnerError::Secrets(error) => error.into(),
             RunnerError::Client(error) => error.into(),
-            error => CommandError::new(Exit::Failed, error.to_string()),
+            error => CommandError::new(Exit::Failure, error.to_string()),
         }
     }
 }
@@ -225,7 +226,7 @@ impl From<RunnerError> for CommandError {
 impl From<SecretsError> for CommandError {
     fn from(error: SecretsError) -> Self {
         let exit = match &error {
-            SecretsError::Unusable { source, .. } => exit_of_io(source),
+            SecretsError::Unusable { source, .. } => exit_for_io(source),
             SecretsError::TooOpen { .. }
             | SecretsError::CurrentRetired { .. }
             | SecretsError::NeedsPassphrase { .. }
@@ -239,13 +240,13 @@ impl From<SecretsError> for CommandError {
             | SecretsError::DamagedRing { .. }
             | SecretsError::NotAToken { .. }
             | SecretsError::Certificate { .. }
-            | SecretsError::NoIdentity { .. } => Exit::Damaged,
+            | SecretsError::NoIdentity { .. } => Exit::Corrupt,
             SecretsError::IsCurrent { .. }
             | SecretsError::TooManyKeys { .. }
             | SecretsError::Exists { .. }
             | SecretsError::KeysExist { .. }
             | SecretsError::NoRandomness
-            | SecretsError::Issuing(_) => Exit::Failed,
+            | SecretsError::Issuing(_) => Exit::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -255,8 +256,8 @@ impl From<LeaseError> for CommandError {
     fn from(error: LeaseError) -> Self {
         let exit = match error {
             LeaseError::Store(error) => return error.into(),
-            LeaseError::Unreadable { .. } => Exit::Damaged,
-            LeaseError::KeysReplaced { .. } => Exit::Failed,
+            LeaseError::Unreadable { .. } => Exit::Corrupt,
+            LeaseError::KeysReplaced { .. } => Exit::Failure,
             LeaseError::None => Exit::NotFound,
             LeaseError::Expired { .. } | LeaseError::Spent => Exit::Denied,
             LeaseError::NotSoMany { .. } => Exit::Usage,
@@ -269,69 +270,69 @@ impl From<SinkError> for CommandError {
     fn from(error: SinkError) -> Self {
         let exit = match &error {
             // The reader closed the pipe, so exit silently.
-            SinkError::Closed => return CommandError::quiet(Exit::Failed),
-            SinkError::Io { source, .. } => exit_of_io(source),
+            SinkError::Closed => return CommandError::silent(Exit::Failure),
+            SinkError::Io { source, .. } => exit_for_io(source),
             SinkError::Terminal => Exit::Usage,
-            SinkError::Exists { .. } | SinkError::Directory { .. } => Exit::Failed,
+            SinkError::Exists { .. } | SinkError::Directory { .. } => Exit::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
 }
 
-impl From<PeopleError> for CommandError {
-    fn from(error: PeopleError) -> Self {
-        let text = error.to_string();
+impl From<SharingError> for CommandError {
+    fn from(error: SharingError) -> Self {
+        let message = error.to_string();
         let exit = match error {
-            PeopleError::Call(error) => return error.into(),
-            PeopleError::Job(error) => return error.into(),
-            PeopleError::Keys(error) => return error.into(),
-            PeopleError::Lease(error) => return error.into(),
-            PeopleError::Image(error) => return error.into(),
-            PeopleError::Sink(error) => return error.into(),
-            PeopleError::NotKept(error) => {
+            SharingError::Call(error) => return error.into(),
+            SharingError::Job(error) => return error.into(),
+            SharingError::Keys(error) => return error.into(),
+            SharingError::Lease(error) => return error.into(),
+            SharingError::Image(error) => return error.into(),
+            SharingError::Sink(error) => return error.into(),
+            SharingError::NotKept(error) => {
                 let error = CommandError::from(error);
-                return CommandError { text: error.text.map(|_| text), ..error };
+                return CommandError { message: error.message.map(|_| message), ..error };
             }
-            PeopleError::NoSuchUser { .. }
-            | PeopleError::NoSuchLetter { .. }
-            | PeopleError::NoReader(_)
-            | PeopleError::NoKeysOf { .. }
-            | PeopleError::NoKeys => Exit::NotFound,
-            PeopleError::NamedTwice { .. }
-            | PeopleError::KeysOfSeveral { .. }
-            | PeopleError::UnfinishedLease { .. } => Exit::Usage,
-            PeopleError::NeedsInvitation
-            | PeopleError::InvitationEnded { .. }
-            | PeopleError::JoinedAlready { .. }
-            | PeopleError::Denied { .. }
-            | PeopleError::NotTheOwner => Exit::Denied,
-            PeopleError::Expelled { .. }
-            | PeopleError::Registered { .. }
-            | PeopleError::NoKeyInAnswer
-            | PeopleError::KeepsNone
-            | PeopleError::LargeLink { .. }
-            | PeopleError::LongLink
-            | PeopleError::NoList { .. }
-            | PeopleError::NoClusterKey => Exit::Failed,
+            SharingError::NoSuchUser { .. }
+            | SharingError::NoSuchLetter { .. }
+            | SharingError::NoReader(_)
+            | SharingError::NoKeysOf { .. }
+            | SharingError::NoKeys => Exit::NotFound,
+            SharingError::NamedTwice { .. }
+            | SharingError::KeysOfSeveral { .. }
+            | SharingError::UnfinishedLease { .. } => Exit::Usage,
+            SharingError::NeedsInvitation
+            | SharingError::InvitationEnded { .. }
+            | SharingError::JoinedAlready { .. }
+            | SharingError::Denied { .. }
+            | SharingError::NotTheOwner => Exit::Denied,
+            SharingError::Expelled { .. }
+            | SharingError::Registered { .. }
+            | SharingError::NoKeyInAnswer
+            | SharingError::KeepsNone
+            | SharingError::LargeLink { .. }
+            | SharingError::LongLink
+            | SharingError::NoList { .. }
+            | SharingError::NoClusterKey => Exit::Failure,
         };
-        CommandError::new(exit, text)
+        CommandError::new(exit, message)
     }
 }
 
-impl From<PeerError> for CommandError {
-    fn from(error: PeerError) -> Self {
+impl From<TransferError> for CommandError {
+    fn from(error: TransferError) -> Self {
         let exit = match error {
-            PeerError::People(error) => return error.into(),
-            PeerError::Sink(error) => return error.into(),
-            PeerError::NoOffer { .. } | PeerError::Over { .. } | PeerError::Gone { .. } => Exit::NotFound,
-            PeerError::Away { .. }
-            | PeerError::NoCopy { .. }
-            | PeerError::NotReached { .. }
-            | PeerError::Twice { .. } => Exit::Unavailable,
-            PeerError::SomebodyElse { .. } | PeerError::Denied { .. } => Exit::Denied,
-            PeerError::Wrong { .. } => Exit::Damaged,
-            PeerError::Disk { ref source, .. } | PeerError::Port { ref source, .. } => exit_of_io(source),
-            PeerError::Tls(_) | PeerError::Stopped { .. } => Exit::Failed,
+            TransferError::People(error) => return error.into(),
+            TransferError::Sink(error) => return error.into(),
+            TransferError::NoOffer { .. } | TransferError::Over { .. } | TransferError::Gone { .. } => Exit::NotFound,
+            TransferError::Away { .. }
+            | TransferError::NoCopy { .. }
+            | TransferError::NotReached { .. }
+            | TransferError::Twice { .. } => Exit::Unavailable,
+            TransferError::SomebodyElse { .. } | TransferError::Denied { .. } => Exit::Denied,
+            TransferError::Wrong { .. } => Exit::Corrupt,
+            TransferError::Disk { ref source, .. } | TransferError::Port { ref source, .. } => exit_for_io(source),
+            TransferError::Tls(_) | TransferError::Stopped { .. } => Exit::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -348,8 +349,8 @@ impl From<ImageError> for CommandError {
             | ImageError::Truncated { .. }
             | ImageError::Damaged { .. }
             | ImageError::ChangedCopy
-            | ImageError::Tampered { .. } => Exit::Damaged,
-            _ => Exit::Failed,
+            | ImageError::Tampered { .. } => Exit::Corrupt,
+            _ => Exit::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -359,13 +360,13 @@ impl From<ImageError> for CommandError {
 mod tests {
     use super::*;
 
-    fn json_of(error: &CommandError) -> serde_json::Value {
-        let line = error.line(Format::Json).unwrap();
+    fn to_json(error: &CommandError) -> serde_json::Value {
+        let line = error.render(Format::Json).unwrap();
         assert!(!line.contains('\n'), "{line}");
         serde_json::from_str::<serde_json::Value>(&line).unwrap()["error"].take()
     }
 
-    fn refused(problem: Problem) -> CommandError {
+    fn rejection(problem: Problem) -> CommandError {
         let source = AttemptError::Refused(Box::new(problem));
         ClientError::Exchange { address: "http://127.0.0.1:1".into(), source }.into()
     }
@@ -378,31 +379,35 @@ mod tests {
             "code": "overloaded", "message": "node at http://127.0.0.1:1: 256\nwait", "exit_code": 4, "retryable": true,
             "request_id": null, "retry_after_ms": 60
         });
-        assert_eq!(json_of(&refused(busy)), expected);
-        let conflict = json_of(&refused(Problem::new(ProblemCode::Conflict, "it is another value")));
+        assert_eq!(to_json(&rejection(busy)), expected);
+        let conflict = to_json(&rejection(Problem::new(ProblemCode::Conflict, "it is another value")));
         assert_eq!((&conflict["code"], &conflict["retryable"]), (&json!("conflict"), &json!(false)));
         for (exit, code, is_retryable) in [
-            (Exit::Failed, "failed", false),
+            (Exit::Failure, "failed", false),
             (Exit::Usage, "usage", false),
             (Exit::NotFound, "not_found", false),
             (Exit::Unavailable, "unavailable", true),
             (Exit::Denied, "denied", false),
-            (Exit::Damaged, "damaged", false),
+            (Exit::Corrupt, "damaged", false),
         ] {
-            let error = json_of(&CommandError::new(exit, "x"));
-            let found = (&error["code"], &error["retryable"], &error["exit_code"]);
-            assert_eq!(found, (&json!(code), &json!(is_retryable), &json!(exit as u8)));
+            let error = to_json(&CommandError::new(exit, "x"));
+            let actual = (&error["code"], &error["retryable"], &error["exit_code"]);
+            assert_eq!(actual, (&json!(code), &json!(is_retryable), &json!(exit as u8)));
         }
-        assert_eq!(CommandError::quiet(Exit::Interrupted).line(Format::Json), None);
+        assert_eq!(CommandError::silent(Exit::Interrupted).render(Format::Json), None);
     }
 
     #[test]
-    fn the_id_of_a_request_with_unknown_outcome_is_added_once() {
+    fn unknown_outcome_hint_is_added_once() {
         let id = RequestId([7; 16]);
-        let error = refused(Problem::new(ProblemCode::OutcomeUnknown, "it may be done later")).left_open(id);
-        assert_eq!(json_of(&error)["request_id"], id.to_string());
-        let text = error.line(Format::Table).unwrap();
-        assert!(text.ends_with(&format!("repeat it with --request-id {id}")), "{text}");
-        assert_eq!(CommandError::new(Exit::Unavailable, text.clone()).left_open(id).text, Some(text));
+        let error =
+            rejection(Problem::new(ProblemCode::OutcomeUnknown, "it may be done later")).with_unknown_outcome(id);
+        assert_eq!(to_json(&error)["request_id"], id.to_string());
+        let message = error.render(Format::Table).unwrap();
+        assert!(message.ends_with(&format!("repeat it with --request-id {id}")), "{message}");
+        assert_eq!(
+            CommandError::new(Exit::Unavailable, message.clone()).with_unknown_outcome(id).message,
+            Some(message)
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use image_cloud_client::sharing::output_file::Sink;
-use image_cloud_image::{Format, Limits, begins_locked};
+use image_cloud_image::{Format, Limits, has_sealed_prefix};
 
 use crate::support::exit::{CommandError, Exit};
 
@@ -15,7 +15,7 @@ use crate::support::exit::{CommandError, Exit};
 const STDIN: &str = "-";
 
 /// The number of leading bytes used to detect the image format.
-const BEGINNING: u64 = 4096;
+const SIGNATURE_BYTES: u64 = 4096;
 
 /// Reads an original image, or stdin for `-`.
 pub fn read_original(path: &Path, limits: &Limits) -> Result<Bytes, CommandError> {
@@ -24,23 +24,23 @@ pub fn read_original(path: &Path, limits: &Limits) -> Result<Bytes, CommandError
 
 /// Reads any image, or stdin for `-`. Sealed and labeled images have a higher size limit than originals.
 pub fn read(path: &Path, limits: &Limits) -> Result<Bytes, CommandError> {
-    read_up_to(path, limits.file_bytes(), "limits.sealed_mib")
+    read_up_to(path, limits.max_file_bytes(), "limits.sealed_mib")
 }
 
 /// Whether the path can be read only once, like a pipe or stdin.
 pub fn is_pipe(path: &Path) -> bool {
-    path == Path::new(STDIN) || path.metadata().is_ok_and(|there| !there.is_file() && !there.is_dir())
+    path == Path::new(STDIN) || path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
 /// Opens an image file and returns it with its length.
 fn open(path: &Path) -> Result<(File, u64), CommandError> {
-    let cannot_read =
-        |error| CommandError::file(format!("cannot read {}", path.display()), &error, "name a picture file");
-    let file = File::open(path).map_err(cannot_read)?;
-    let metadata = file.metadata().map_err(cannot_read)?;
+    let read_error =
+        |error| CommandError::from_io(format!("cannot read {}", path.display()), &error, "name a picture file");
+    let file = File::open(path).map_err(read_error)?;
+    let metadata = file.metadata().map_err(read_error)?;
     if metadata.is_dir() {
-        let text = format!("{} is a directory; name a picture file", path.display());
-        return Err(CommandError::new(Exit::Usage, text));
+        let message = format!("{} is a directory; name a picture file", path.display());
+        return Err(CommandError::new(Exit::Usage, message));
     }
     Ok((file, metadata.len()))
 }
@@ -56,90 +56,91 @@ fn read_up_to(path: &Path, limit: u64, setting: &str) -> Result<Bytes, CommandEr
     reader
         .take(limit + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| CommandError::file(format!("cannot read {}", path.display()), &error, "try again"))?;
+        .map_err(|error| CommandError::from_io(format!("cannot read {}", path.display()), &error, "try again"))?;
     if bytes.len() as u64 > limit {
         let mebibytes = limit >> 20;
-        let text = format!(
+        let message = format!(
             "{} has more than {mebibytes} MiB; use a smaller file, or raise {setting} in the configuration",
             path.display()
         );
-        return Err(CommandError::new(Exit::Failed, text));
+        return Err(CommandError::new(Exit::Failure, message));
     }
     Ok(bytes.into())
 }
 
 /// Reads enough leading bytes to detect the image format.
-fn beginning_of(path: &Path) -> io::Result<Vec<u8>> {
-    let mut beginning = Vec::new();
-    File::open(path)?.take(BEGINNING).read_to_end(&mut beginning)?;
-    Ok(beginning)
+fn read_prefix(path: &Path) -> io::Result<Vec<u8>> {
+    let mut prefix = Vec::new();
+    File::open(path)?.take(SIGNATURE_BYTES).read_to_end(&mut prefix)?;
+    Ok(prefix)
 }
 
 /// Returns a message suffix if the written file's extension does not match its format.
-pub fn remark_on_name(written: &Sink) -> String {
-    let remark = || {
-        let path = written.file()?;
+pub fn extension_mismatch_note(sink: &Sink) -> String {
+    let note = || {
+        let path = sink.file()?;
         let extension = path.extension()?.to_str()?;
-        let format = Format::of(&beginning_of(path).ok()?)?;
-        let fits = format.extensions().iter().any(|own| own.eq_ignore_ascii_case(extension));
-        (!fits).then(|| format!("; it is a {format}, though its name ends in .{extension}"))
+        let format = Format::detect(&read_prefix(path).ok()?)?;
+        let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
+        (!is_match).then(|| format!("; it is a {format}, though its name ends in .{extension}"))
     };
-    remark().unwrap_or_default()
+    note().unwrap_or_default()
 }
 
 /// A predicate on a file's leading bytes.
-type Kind = fn(&[u8]) -> bool;
+type FileFilter = fn(&[u8]) -> bool;
 
 /// Matches images that are not sealed.
-const ORIGINAL: Kind = |beginning| Format::of(beginning).is_some() && !begins_locked(beginning);
+const IS_ORIGINAL: FileFilter = |prefix| Format::detect(prefix).is_some() && !has_sealed_prefix(prefix);
 
 /// Replaces each directory with its sorted matches for the first filter that matches any file. Directories with no
 /// matches are left in the list.
-fn in_directories(named: &[PathBuf], kinds: &[Kind]) -> Vec<PathBuf> {
-    let pictures = |path: &PathBuf| {
-        let found = kinds.iter().map(|kind| in_directory(path, *kind)).find(|found| !found.is_empty());
-        found.unwrap_or_else(|| vec![path.clone()])
+fn expand_directories(paths: &[PathBuf], filters: &[FileFilter]) -> Vec<PathBuf> {
+    let expand = |path: &PathBuf| {
+        let files = filters.iter().map(|filter| list_matching(path, *filter)).find(|files| !files.is_empty());
+        files.unwrap_or_else(|| vec![path.clone()])
     };
-    named.iter().flat_map(pictures).collect()
+    paths.iter().flat_map(expand).collect()
 }
 
 /// Expands the input paths. A directory yields its unsealed images or, if it has none, its sealed ones.
-pub fn pictures_in(named: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
-    let found = in_directories(named, &[ORIGINAL, begins_locked]);
-    refuse_directories(&found, "picture")?;
-    Ok(found)
+pub fn collect_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
+    let files = expand_directories(paths, &[IS_ORIGINAL, has_sealed_prefix]);
+    reject_directories(&files, "picture")?;
+    Ok(files)
 }
 
 /// Whether the file is an image that is not sealed.
 pub fn is_original(path: &Path) -> bool {
-    path.is_file() && beginning_of(path).is_ok_and(|beginning| ORIGINAL(&beginning))
+    path.is_file() && read_prefix(path).is_ok_and(|prefix| IS_ORIGINAL(&prefix))
 }
 
 /// Lists the matching files in a directory. Returns an empty list if `path` is not a readable directory.
-fn in_directory(path: &Path, kind: Kind) -> Vec<PathBuf> {
-    let is_meant = |path: &PathBuf| {
+fn list_matching(path: &Path, filter: FileFilter) -> Vec<PathBuf> {
+    let is_included = |path: &PathBuf| {
         let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-        !is_hidden && path.is_file() && beginning_of(path).is_ok_and(|beginning| kind(&beginning))
+        !is_hidden && path.is_file() && read_prefix(path).is_ok_and(|prefix| filter(&prefix))
     };
     let entries = path.read_dir().into_iter().flatten();
-    let mut found: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).filter(is_meant).collect();
-    found.sort();
-    found
+    let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).filter(is_included).collect();
+    files.sort();
+    files
 }
 
 /// Expands input paths (files, directories or IDs) to sealed images.
-pub fn locked(named: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
-    let found = in_directories(named, &[begins_locked]);
-    refuse_directories(&found, "locked picture")?;
-    Ok(found)
+pub fn collect_sealed(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
+    let files = expand_directories(paths, &[has_sealed_prefix]);
+    reject_directories(&files, "locked picture")?;
+    Ok(files)
 }
 
-/// Fails if [`in_directories`] left a directory unexpanded because nothing in it matched.
-fn refuse_directories(found: &[PathBuf], what: &str) -> Result<(), CommandError> {
-    match found.iter().find(|path| path.is_dir()) {
-        Some(directory) => {
-            Err(CommandError::new(Exit::Usage, format!("there is no {what} in the directory {}", directory.display())))
-        }
+/// Fails if [`expand_directories`] left a directory unexpanded because nothing in it matched.
+fn reject_directories(files: &[PathBuf], description: &str) -> Result<(), CommandError> {
+    match files.iter().find(|path| path.is_dir()) {
+        Some(directory) => Err(CommandError::new(
+            Exit::Usage,
+            format!("there is no {description} in the directory {}", directory.display()),
+        )),
         None => Ok(()),
     }
 }
@@ -147,7 +148,7 @@ fn refuse_directories(found: &[PathBuf], what: &str) -> Result<(), CommandError>
 /// One input image, given positionally or with `--input`.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-pub struct PictureArgument {
+pub struct InputImageArgument {
     /// Input image, or `-` for stdin
     #[arg(value_name = "FILE")]
     picture: Option<PathBuf>,
@@ -156,7 +157,7 @@ pub struct PictureArgument {
     input: Option<PathBuf>,
 }
 
-impl PictureArgument {
+impl InputImageArgument {
     pub fn path(&self) -> &Path {
         self.picture.as_deref().or(self.input.as_deref()).expect("clap refuses a command line with neither")
     }
@@ -165,7 +166,7 @@ impl PictureArgument {
 /// One or more input images, given positionally or with `--input`.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-pub struct PicturesArgument {
+pub struct InputImagesArgument {
     /// Input images or directories, or `-` for stdin
     #[arg(value_name = "FILE")]
     pictures: Vec<PathBuf>,
@@ -177,15 +178,15 @@ pub struct PicturesArgument {
     found: OnceLock<Vec<PathBuf>>,
 }
 
-impl PicturesArgument {
-    fn named(&self) -> &[PathBuf] {
+impl InputImagesArgument {
+    fn raw_paths(&self) -> &[PathBuf] {
         if self.pictures.is_empty() { &self.input } else { &self.pictures }
     }
 
     /// Returns the input if it is a single path and not a directory.
     pub fn single(&self) -> Option<&Path> {
-        match self.named() {
-            [one] if !one.is_dir() => Some(one),
+        match self.raw_paths() {
+            [path] if !path.is_dir() => Some(path),
             _ => None,
         }
     }
@@ -193,20 +194,20 @@ impl PicturesArgument {
     /// Returns the expanded inputs, which are never empty. A directory yields its unsealed images or, if it has none,
     /// its sealed ones.
     pub fn paths(&self) -> &[PathBuf] {
-        self.found.get_or_init(|| in_directories(self.named(), &[ORIGINAL, begins_locked]))
+        self.found.get_or_init(|| expand_directories(self.raw_paths(), &[IS_ORIGINAL, has_sealed_prefix]))
     }
 
     /// Returns the inputs of a command that operates on sealed images.
-    pub fn locked(&self) -> Result<Vec<PathBuf>, CommandError> {
-        locked(self.named())
+    pub fn sealed_paths(&self) -> Result<Vec<PathBuf>, CommandError> {
+        collect_sealed(self.raw_paths())
     }
 
     /// Fails early, before contacting the cluster, if the only input cannot be opened. With several inputs, the others
     /// can still be processed.
     pub fn check(&self) -> Result<(), CommandError> {
-        refuse_directories(self.paths(), "picture")?;
+        reject_directories(self.paths(), "picture")?;
         match self.paths() {
-            [one] if !is_pipe(one) => open(one).map(drop),
+            [path] if !is_pipe(path) => open(path).map(drop),
             _ => Ok(()),
         }
     }
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_that_cannot_be_read_say_so_with_their_code() {
+    fn unreadable_paths_map_to_exit_codes() {
         let (directory, limits) = (tempfile::tempdir().unwrap(), Limits::default());
         assert_eq!(read(&directory.path().join("no/such.png"), &limits).unwrap_err().exit, Exit::NotFound);
         assert_eq!(read(directory.path(), &limits).unwrap_err().exit, Exit::Usage);

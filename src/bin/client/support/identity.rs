@@ -6,18 +6,18 @@ use std::time::Duration;
 use image_cloud_base::config::secrets::{Passphrase, SecretsError, read_secret};
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::sharing::ClusterIdentity;
-use image_cloud_base::protocol::user::SIGNED_WITHIN_MS;
+use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
 use image_cloud_client::keystore::{Identity, KeyStore};
-use image_cloud_client::sharing::{Person, keys_of};
+use image_cloud_client::sharing::{UserSession, load_identity};
 
 use crate::support::exit::{CommandError, Exit};
 use crate::support::keystore::StoreArguments;
 use crate::support::target::TargetArguments;
 
 /// The clock skew that triggers a warning: half of what the nodes accept.
-const CLOCK_WARNING_MS: u64 = SIGNED_WITHIN_MS / 2;
+const CLOCK_SKEW_WARNING_MS: u64 = MAX_SIGNATURE_SKEW_MS / 2;
 
 /// The key store and the source of its passphrase.
 #[derive(Clone, Debug, clap::Args)]
@@ -49,8 +49,8 @@ impl KeyArguments {
         if let Some(path) = &self.passphrase_file {
             return read_secret(path).map(Passphrase);
         }
-        let typed = rpassword::prompt_password(format!("Passphrase of {name}'s keys: "));
-        typed.map(Passphrase).map_err(|_| SecretsError::NeedsPassphrase { name: name.to_owned() })
+        let input = rpassword::prompt_password(format!("Passphrase of {name}'s keys: "));
+        input.map(Passphrase).map_err(|_| SecretsError::NeedsPassphrase { name: name.to_owned() })
     }
 
     /// Reads a passphrase for new keys, with confirmation when prompting.
@@ -60,8 +60,8 @@ impl KeyArguments {
             return Err(CommandError::new(Exit::Usage, "an empty passphrase protects nothing; leave out --passphrase"));
         }
         if self.passphrase_file.is_none() {
-            let again = rpassword::prompt_password("The same once more: ").map(Passphrase);
-            if again.ok().as_ref() != Some(&passphrase) {
+            let confirmation = rpassword::prompt_password("The same once more: ").map(Passphrase);
+            if confirmation.ok().as_ref() != Some(&passphrase) {
                 return Err(CommandError::new(Exit::Usage, "the two passphrases differ; nothing was done"));
             }
         }
@@ -73,47 +73,51 @@ impl KeyArguments {
         user: Option<&str>,
         target: &TargetArguments,
         deadline: Option<Duration>,
-    ) -> Result<Person, CommandError> {
-        self.of(target.open(deadline)?, user).await
+    ) -> Result<UserSession, CommandError> {
+        self.open_with(target.open(deadline)?, user).await
     }
 
     /// Like [`KeyArguments::open`], with an existing cluster client.
-    pub async fn of(&self, cluster: Cluster, user: Option<&str>) -> Result<Person, CommandError> {
-        let about = identity_of(&cluster).await?;
-        let ask = |name: &str| self.passphrase(name);
+    pub async fn open_with(&self, cluster: Cluster, user: Option<&str>) -> Result<UserSession, CommandError> {
+        let cluster_identity = fetch_cluster_identity(&cluster).await?;
+        let prompt = |name: &str| self.passphrase(name);
         let store = self.store()?;
-        let person = Person::open(cluster, about, &store, user, &ask).await?;
+        let session = UserSession::open(cluster, cluster_identity, &store, user, &prompt).await?;
         // Refresh the saved node addresses, which may have changed. A failure is not fatal.
-        if let Err(error) = store.remember(&person.cluster, &person.about) {
+        if let Err(error) = store.remember_cluster(&session.cluster, &session.about) {
             log::warn!("the addresses of the cluster are not kept: {error}");
         }
-        Ok(person)
+        Ok(session)
     }
 }
 
 impl UserArguments {
     /// Loads the keys without contacting the cluster.
     pub fn load(&self, cluster: ClusterId) -> Result<Identity, CommandError> {
-        let ask = |name: &str| self.keys.passphrase(name);
-        Ok(keys_of(&self.keys.store()?, cluster, self.user.as_deref(), &ask)?)
+        let prompt = |name: &str| self.keys.passphrase(name);
+        Ok(load_identity(&self.keys.store()?, cluster, self.user.as_deref(), &prompt)?)
     }
 
     /// Fetches the cluster's identity and opens a session with the user's keys.
-    pub async fn open(&self, target: &TargetArguments, deadline: Option<Duration>) -> Result<Person, CommandError> {
+    pub async fn open(
+        &self,
+        target: &TargetArguments,
+        deadline: Option<Duration>,
+    ) -> Result<UserSession, CommandError> {
         self.keys.open(self.user.as_deref(), target, deadline).await
     }
 }
 
 /// Fetches the cluster's identity. Warns about large clock skew, which makes nodes reject signatures.
-pub async fn identity_of(cluster: &Cluster) -> Result<ClusterIdentity, CommandError> {
-    let about = cluster.identity().await?;
-    let off_ms = about.now.0.abs_diff(unix_millis());
-    if off_ms > CLOCK_WARNING_MS {
+pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentity, CommandError> {
+    let cluster_identity = cluster.identity().await?;
+    let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
+    if skew_ms > CLOCK_SKEW_WARNING_MS {
         eprintln!(
             "warning: this clock differs by {} s from the cluster's; signatures are believed within {} s",
-            off_ms / 1000,
-            SIGNED_WITHIN_MS / 1000
+            skew_ms / 1000,
+            MAX_SIGNATURE_SKEW_MS / 1000
         );
     }
-    Ok(about)
+    Ok(cluster_identity)
 }

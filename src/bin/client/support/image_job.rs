@@ -5,46 +5,46 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::job::SealForm;
+use image_cloud_base::protocol::job::SealFormat;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::count;
-use image_cloud_base::units::parse::duration;
-use image_cloud_client::api::fresh_id;
+use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::api::new_request_id;
 use image_cloud_client::observe::Overview;
-use image_cloud_client::sharing::output_file::{Existing, Sink, is_directory};
-use image_cloud_client::{Answer, Cluster, Job, Work};
+use image_cloud_client::sharing::output_file::{OverwritePolicy, Sink, ensure_output_directory};
+use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 
 use crate::support::exit::{CommandError, Exit};
-use crate::support::files::remark_on_name;
-use crate::support::output::size;
+use crate::support::files::extension_mismatch_note;
+use crate::support::output::format_size;
 
 /// Delay before a notice explains why the command is still waiting.
-const SLOW: Duration = Duration::from_secs(3);
+const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Flag shared by all commands that write files.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Force {
+pub struct ForceArgument {
     /// Overwrite existing output files
     #[arg(long)]
     pub force: bool,
 }
 
-impl From<Force> for Existing {
-    fn from(force: Force) -> Self {
-        if force.force { Existing::Replace } else { Existing::Refuse }
+impl From<ForceArgument> for OverwritePolicy {
+    fn from(force: ForceArgument) -> Self {
+        if force.force { OverwritePolicy::Replace } else { OverwritePolicy::Refuse }
     }
 }
 
 /// Rejects `-o json` and `-o table` where `-o` is an output file. In other commands `-o` selects the format, and mixing
 /// them up must not cost a view.
-pub fn refuse_format_as_file(output: &Path) -> Result<(), CommandError> {
-    let is_format = |form: &&str| output.as_os_str().eq_ignore_ascii_case(form);
+pub fn reject_format_as_file_name(output: &Path) -> Result<(), CommandError> {
+    let is_format = |format_name: &&str| output.as_os_str().eq_ignore_ascii_case(format_name);
     match ["json", "table"].into_iter().find(is_format) {
         None => Ok(()),
-        Some(form) => {
+        Some(format_name) => {
             let text = format!(
-                "-o names the output file here, and this command has no result in the form \"{form}\"; for a file of that name use \
-                 -o ./{form}"
+                "-o names the output file here, and this command has no result in the form \"{format_name}\"; for a file of that name use \
+                 -o ./{format_name}"
             );
             Err(CommandError::new(Exit::Usage, text))
         }
@@ -52,9 +52,9 @@ pub fn refuse_format_as_file(output: &Path) -> Result<(), CommandError> {
 }
 
 /// Returns the error for a single `-o` file with multiple input images.
-pub fn one_file_for_several(file: &Path, pictures: usize, directory: &str) -> CommandError {
-    let (file, pictures) = (file.display(), count(pictures as u64, "picture", "pictures"));
-    let text = format!("-o names one file, {file}, for {pictures}: name a directory, as in -o {directory}");
+pub fn single_output_error(file: &Path, image_count: usize, directory: &str) -> CommandError {
+    let (file, image_count) = (file.display(), pluralize(image_count as u64, "picture", "pictures"));
+    let text = format!("-o names one file, {file}, for {image_count}: name a directory, as in -o {directory}");
     CommandError::new(Exit::Usage, text)
 }
 
@@ -65,19 +65,21 @@ pub struct OutputArguments {
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
-    pub force: Force,
+    pub force: ForceArgument,
 }
 
 impl OutputArguments {
     /// Returns the output sink, validated before any work starts.
     pub fn sink(&self, default: &Path) -> Result<Sink, CommandError> {
-        let existing = Existing::from(self.force);
+        let existing = OverwritePolicy::from(self.force);
         match &self.output {
-            None => Ok(Sink::by_default(default.to_owned(), existing)),
-            Some(directory) if is_directory(directory)? => Ok(Sink::by_default(directory.join(default), existing)),
+            None => Ok(Sink::for_default_name(default.to_owned(), existing)),
+            Some(directory) if ensure_output_directory(directory)? => {
+                Ok(Sink::for_default_name(directory.join(default), existing))
+            }
             Some(file) => {
-                refuse_format_as_file(file)?;
-                Ok(Sink::check_picture(file, existing)?)
+                reject_format_as_file_name(file)?;
+                Ok(Sink::check_binary(file, existing)?)
             }
         }
     }
@@ -87,7 +89,7 @@ impl OutputArguments {
 #[derive(Clone, Debug, clap::Args)]
 pub struct DeadlineArguments {
     /// Total timeout per request, including retries
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
     pub deadline: Duration,
 }
 
@@ -101,39 +103,43 @@ pub enum FormArgument {
     Stored,
 }
 
-impl From<FormArgument> for SealForm {
-    fn from(form: FormArgument) -> SealForm {
+impl From<FormArgument> for SealFormat {
+    fn from(form: FormArgument) -> SealFormat {
         match form {
-            FormArgument::Compact => SealForm::Compact,
-            FormArgument::Stored => SealForm::Stored,
+            FormArgument::Compact => SealFormat::Compact,
+            FormArgument::Stored => SealFormat::Stored,
         }
     }
 }
 
-/// Runs `work`. If it takes longer than `SLOW`, prints a one-time notice with the cluster's state.
+/// Runs `work`. If it takes longer than `SLOW_NOTICE_DELAY`, prints a one-time notice with the cluster's state.
 pub async fn with_slow_notice<T>(cluster: &Cluster, work: impl Future<Output = T>) -> T {
     tokio::select! {
         // Poll `work` first: it may have blocked the thread, e.g. on a file read, which must not be reported as an
         // unresponsive cluster.
         biased;
-        done = work => done,
+        result = work => result,
         never = print_if_slow(cluster) => match never {},
     }
 }
 
 async fn print_if_slow(cluster: &Cluster) -> Infallible {
-    tokio::time::sleep(SLOW).await;
+    tokio::time::sleep(SLOW_NOTICE_DELAY).await;
     let reports = cluster.status().await;
-    let silent = reports.iter().filter(|report| report.result.is_err());
-    let silent: Vec<String> = silent
+    let unreachable_nodes = reports.iter().filter(|report| report.result.is_err());
+    let unreachable_nodes: Vec<String> = unreachable_nodes
         .map(|report| report.node.map_or_else(|| report.address.clone(), |node| format!("node {node}")))
         .collect();
-    let missing = if silent.is_empty() { String::new() } else { format!("; no answer from {}", silent.join(", ")) };
-    let says = match reports.iter().any(|report| report.result.is_ok()) {
-        true => format!(" ({}{missing})", Overview::of(&reports).heading()),
+    let unreachable_note = if unreachable_nodes.is_empty() {
+        String::new()
+    } else {
+        format!("; no answer from {}", unreachable_nodes.join(", "))
+    };
+    let cluster_state = match reports.iter().any(|report| report.result.is_ok()) {
+        true => format!(" ({}{unreachable_note})", Overview::from_reports(&reports).heading()),
         false => String::new(),
     };
-    eprintln!("no answer yet, waiting until the --deadline{says}");
+    eprintln!("no answer yet, waiting until the --deadline{cluster_state}");
     std::future::pending().await
 }
 
@@ -143,50 +149,50 @@ pub fn file_name(input: &Path) -> String {
 }
 
 /// A sealed or labeled image that has been written to its destination.
-pub struct Finished {
+pub struct ProcessedImage {
     /// Contents of the output file.
     pub image: Bytes,
-    pub place: Sink,
+    pub output: Sink,
     /// Status line for the user.
     pub line: String,
 }
 
 /// Submits the image read from `input` as a job and writes the result.
-pub async fn send(
+pub async fn run_job(
     input: &Path,
     image: Bytes,
-    work: Work,
+    work: JobSpec,
     sink: &Sink,
     cluster: &Cluster,
-    done: &str,
-) -> Result<Finished, CommandError> {
+    verb: &str,
+) -> Result<ProcessedImage, CommandError> {
     let start = now();
-    let before = size(image.len());
-    let job = Job { id: fresh_id(), image, name: file_name(input), work };
-    let answer = cluster.run(job).await?;
-    finish(done, input, &before, answer, now().since(start), sink)
+    let input_size = format_size(image.len());
+    let job = Job { id: new_request_id(), image, name: file_name(input), work };
+    let job_output = cluster.run(job).await?;
+    write_result(verb, input, &input_size, job_output, now().since(start), sink)
 }
 
 /// Writes a job's output and returns it with a status line.
-pub fn finish(
-    done: &str,
+pub fn write_result(
+    verb: &str,
     input: &Path,
-    before: &str,
-    answer: Answer,
-    took: Duration,
+    input_size: &str,
+    job_output: JobOutput,
+    elapsed: Duration,
     sink: &Sink,
-) -> Result<Finished, CommandError> {
-    let place = sink.write(&answer.image)?;
+) -> Result<ProcessedImage, CommandError> {
+    let output = sink.write(&job_output.image)?;
     let line = format!(
-        "{done} {} ({before}) on node {} in {} ms: {} ({}){}",
+        "{verb} {} ({input_size}) on node {} in {} ms: {} ({}){}",
         input.display(),
-        answer.node,
-        took.as_millis(),
-        place.name(),
-        size(answer.image.len()),
-        remark_on_name(&place)
+        job_output.node,
+        elapsed.as_millis(),
+        output.name(),
+        format_size(job_output.image.len()),
+        extension_mismatch_note(&output)
     );
-    Ok(Finished { image: answer.image, place, line })
+    Ok(ProcessedImage { image: job_output.image, output, line })
 }
 
 #[cfg(test)]
@@ -194,10 +200,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_format_is_refused_as_a_file_name() {
-        let refused = refuse_format_as_file(Path::new("json")).unwrap_err();
-        assert_eq!(refused.exit, Exit::Usage);
-        assert!(refused.text.unwrap().contains("./json"));
-        assert!(refuse_format_as_file(Path::new("./json")).is_ok());
+    fn format_name_is_rejected_as_output_file() {
+        let error = reject_format_as_file_name(Path::new("json")).unwrap_err();
+        assert_eq!(error.exit, Exit::Usage);
+        assert!(error.message.unwrap().contains("./json"));
+        assert!(reject_format_as_file_name(Path::new("./json")).is_ok());
     }
 }

@@ -20,10 +20,10 @@ impl StoreArguments {
     }
 
     pub fn directory(&self) -> Result<PathBuf, CommandError> {
-        let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let shared = || set("XDG_DATA_HOME").filter(|path| path.is_absolute());
-        let data = || shared().or_else(|| Some(set("HOME")?.join(".local/share")));
-        let directory = self.keys.clone().or_else(|| Some(data()?.join("image-cloud")));
+        let env_path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let xdg_data_home = || env_path("XDG_DATA_HOME").filter(|path| path.is_absolute());
+        let data_home = || xdg_data_home().or_else(|| Some(env_path("HOME")?.join(".local/share")));
+        let directory = self.keys.clone().or_else(|| Some(data_home()?.join("image-cloud")));
         directory.ok_or_else(|| CommandError::new(Exit::Usage, "where are the keys? Name the directory with --keys"))
     }
 }

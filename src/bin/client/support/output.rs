@@ -8,7 +8,7 @@ use serde_json::Value;
 
 pub use super::output_format::Format;
 
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::time;
 use image_cloud_base::units::format;
@@ -24,55 +24,55 @@ pub fn print_line(text: &str) -> Result<(), CommandError> {
 pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => CommandError::quiet(Exit::Failed),
-        _ => CommandError::new(Exit::Failed, format!("cannot write to stdout: {error}")),
+        io::ErrorKind::BrokenPipe => CommandError::silent(Exit::Failure),
+        _ => CommandError::new(Exit::Failure, format!("cannot write to stdout: {error}")),
     })
 }
 
 /// Serializes a value as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> Result<String, CommandError> {
     serde_json::to_string(value)
-        .map_err(|error| CommandError::new(Exit::Failed, format!("the result is no JSON: {error}")))
+        .map_err(|error| CommandError::new(Exit::Failure, format!("the result is no JSON: {error}")))
 }
 
 /// Table layout, chosen by terminal width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
+pub enum TableLayout {
     /// The full table fits.
-    Enough,
+    Full,
     /// The terminal is narrow: abbreviate text and IDs.
-    Little,
+    Compact,
 }
 
-impl Room {
+impl TableLayout {
     /// Length of an abbreviated ID. Long enough to identify an image.
-    const DIGITS: usize = 12;
+    const SHORT_ID_DIGITS: usize = 12;
 
     /// Formats an ID, abbreviating it in the compact layout.
     pub fn id(self, id: impl ToString) -> String {
         let mut id = id.to_string();
-        if self == Room::Little {
-            id.truncate(Room::DIGITS);
+        if self == TableLayout::Compact {
+            id.truncate(TableLayout::SHORT_ID_DIGITS);
         }
         id
     }
 }
 
 /// Prints a table that fits the terminal. Redirected output gets the full table.
-pub fn print_table(table: impl Fn(Room) -> Table, optional_columns: &[usize]) -> Result<(), CommandError> {
-    print_line(&fitting(table, optional_columns, terminal_width()).to_string())
+pub fn print_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &[usize]) -> Result<(), CommandError> {
+    print_line(&fit_table(build_table, optional_columns, terminal_width()).to_string())
 }
 
-/// Builds a table at most `width` columns wide. If the full table is too wide, it is rebuilt with [`Room::Little`],
+/// Builds a table at most `width` columns wide. If the full table is too wide, it is rebuilt with [`TableLayout::Compact`],
 /// then `optional_columns` are hidden in order until it fits. As a last resort, cells are wrapped.
-pub fn fitting(table: impl Fn(Room) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
+pub fn fit_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
     let is_too_wide = |table: &Table, width: u16| {
         // The first line is a border.
         table.lines().next().is_some_and(|border| border.chars().count() > usize::from(width))
     };
-    let whole = table(Room::Enough);
-    let Some(width) = width.filter(|width| is_too_wide(&whole, *width)) else { return whole };
-    let mut table = table(Room::Little);
+    let full_table = build_table(TableLayout::Full);
+    let Some(width) = width.filter(|width| is_too_wide(&full_table, *width)) else { return full_table };
+    let mut table = build_table(TableLayout::Compact);
     for column in optional_columns {
         if !is_too_wide(&table, width) {
             break;
@@ -93,22 +93,22 @@ pub fn print_values(values: &impl Serialize, format: Format) -> Result<(), Comma
         return print_line(&json_line(values)?);
     }
     let values = serde_json::to_value(values)
-        .map_err(|error| CommandError::new(Exit::Failed, format!("the result is no table: {error}")))?;
-    print_table(|room| table_of_values(&values, room), &[])
+        .map_err(|error| CommandError::new(Exit::Failure, format!("the result is no table: {error}")))?;
+    print_table(|layout| values_table(&values, layout), &[])
 }
 
-fn table_of_values(values: &Value, room: Room) -> Table {
+fn values_table(values: &Value, layout: TableLayout) -> Table {
     // No number has 32 digits, so a hex string this long must be an ID.
     let is_id = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let mut table = new_table();
     if let Value::Object(fields) = values {
         for (name, value) in fields {
             let text = match value {
-                Value::String(id) if is_id(id) => room.id(id),
+                Value::String(id) if is_id(id) => layout.id(id),
                 Value::String(text) => text.clone(),
                 Value::Null => "-".into(),
                 Value::Array(items) if items.is_empty() => "-".into(),
-                Value::Array(items) => items.iter().map(text_of).collect::<Vec<_>>().join("\n"),
+                Value::Array(items) => items.iter().map(value_to_string).collect::<Vec<_>>().join("\n"),
                 other => other.to_string(),
             };
             table.add_row([name.replace('_', " "), text]);
@@ -117,7 +117,7 @@ fn table_of_values(values: &Value, room: Room) -> Table {
     table
 }
 
-fn text_of(value: &Value) -> String {
+fn value_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -133,13 +133,13 @@ pub fn new_table() -> Table {
 }
 
 /// Formats a file size; see [`words::size`].
-pub fn size(bytes: usize) -> String {
-    format::size(bytes as u64)
+pub fn format_size(bytes: usize) -> String {
+    format::format_size(bytes as u64)
 }
 
-/// Formats a timestamp in local time; see [`time::local_date`].
-pub fn date(date: Date) -> String {
-    time::local_date(date.0)
+/// Formats a timestamp in local time; see [`time::format_local`].
+pub fn date(date: UnixMillis) -> String {
+    time::format_local(date.0)
 }
 
 #[cfg(test)]

@@ -8,88 +8,92 @@ use bytes::Bytes;
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::sharing::parse_rights;
 use image_cloud_base::time::now;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::keystore::{KeptPicture, OriginalHash};
-use image_cloud_client::sharing::output_file::{Existing, Sink, is_directory, locked_name, numbered};
-use image_cloud_client::sharing::{self, Person, Sharing};
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
+use image_cloud_client::sharing::output_file::{
+    OverwritePolicy, Sink, default_sealed_name, ensure_output_directory, numbered_path,
+};
+use image_cloud_client::sharing::{self, ShareOptions, UserSession};
 use image_cloud_client::{Cluster, SealedFile, Signer};
 use image_cloud_image::Limits;
 
-use crate::support::batch::each;
+use crate::support::batch::run_each;
 use crate::support::exit::{CommandError, Exit};
-use crate::support::files::remark_on_name;
+use crate::support::files::extension_mismatch_note;
 use crate::support::image_job::{
-    Finished, OutputArguments, file_name, finish, one_file_for_several, refuse_format_as_file, with_slow_notice,
+    OutputArguments, ProcessedImage, file_name, reject_format_as_file_name, single_output_error, with_slow_notice,
+    write_result,
 };
-use crate::support::output::{date, size};
+use crate::support::output::{date, format_size};
 
 /// The recipients of an image, each with a view quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Readers(Vec<(String, u64)>);
+pub struct Recipients(Vec<(String, u64)>);
 
-pub fn readers(text: &str) -> Result<Readers, String> {
-    parse_rights(text).map(Readers)
+pub fn parse_recipients(text: &str) -> Result<Recipients, String> {
+    parse_rights(text).map(Recipients)
 }
 
 /// Merges the lists from all `--to` flags.
-pub fn all_of(lists: &[Readers]) -> Result<Vec<(String, u64)>, CommandError> {
+pub fn merge_recipients(lists: &[Recipients]) -> Result<Vec<(String, u64)>, CommandError> {
     if lists.is_empty() {
         return Ok(Vec::new());
     }
-    let readers = lists.iter().flat_map(|Readers(list)| list).map(|(user, views)| format!("{user}={views}"));
-    parse_rights(&readers.collect::<Vec<_>>().join(",")).map_err(|wrong| CommandError::new(Exit::Usage, wrong))
+    let recipients = lists.iter().flat_map(|Recipients(list)| list).map(|(user, views)| format!("{user}={views}"));
+    parse_rights(&recipients.collect::<Vec<_>>().join(",")).map_err(|error| CommandError::new(Exit::Usage, error))
 }
 
 /// Pairs each input with the destination of its sealed file. Without `--output`, the file goes in the directory that
-/// `by_default` returns for the input.
-pub fn places(
+/// `default_directory` returns for the input.
+pub fn resolve_outputs(
     inputs: &[PathBuf],
     output: &OutputArguments,
-    by_default: impl Fn(&Path) -> &Path,
+    default_directory: impl Fn(&Path) -> &Path,
 ) -> Result<Vec<(PathBuf, Sink)>, CommandError> {
-    let existing = Existing::from(output.force);
+    let existing = OverwritePolicy::from(output.force);
     let directory = match &output.output {
         None => None,
         Some(path) => {
-            refuse_format_as_file(path)?;
+            reject_format_as_file_name(path)?;
             match inputs {
-                _ if is_directory(path)? => Some(path),
-                [input] => return Ok(vec![(input.clone(), Sink::check_picture(path, existing)?)]),
-                _ => return Err(one_file_for_several(path, inputs.len(), "locked/")),
+                _ if ensure_output_directory(path)? => Some(path),
+                [input] => return Ok(vec![(input.clone(), Sink::check_binary(path, existing)?)]),
+                _ => return Err(single_output_error(path, inputs.len(), "locked/")),
             }
         }
     };
     // Inputs from different directories may share a name, so duplicates get a numeric suffix.
-    let mut taken = BTreeSet::new();
-    let place = |input: &PathBuf| {
-        let name = directory.map_or_else(|| by_default(input), PathBuf::as_path).join(locked_name(input));
-        let free = (1..).map(|number| numbered(&name, number)).find(|name| taken.insert(name.clone()));
-        (input.clone(), Sink::by_default(free.unwrap_or(name), existing))
+    let mut used_names = BTreeSet::new();
+    let resolve = |input: &PathBuf| {
+        let name =
+            directory.map_or_else(|| default_directory(input), PathBuf::as_path).join(default_sealed_name(input));
+        let unique_name = (1..).map(|number| numbered_path(&name, number)).find(|name| used_names.insert(name.clone()));
+        (input.clone(), Sink::for_default_name(unique_name.unwrap_or(name), existing))
     };
-    Ok(inputs.iter().map(place).collect())
+    Ok(inputs.iter().map(resolve).collect())
 }
 
 /// Reads each image and passes it to `work`, which returns the line to print.
-pub async fn each_picture(
-    places: &[(PathBuf, Sink)],
+pub async fn for_each_image(
+    targets: &[(PathBuf, Sink)],
     read: impl Fn(&Path) -> Result<Bytes, CommandError>,
     cluster: &Cluster,
     work: impl AsyncFn(&Path, Bytes, &Sink) -> Result<String, CommandError>,
 ) -> Result<(), CommandError> {
-    let one = async |(input, sink): &(PathBuf, Sink)| {
-        let picture = read(input)?;
-        let damage = image_cloud_image::damage(&picture);
-        let line = work(input, picture, sink).await?;
+    let process = async |(input, sink): &(PathBuf, Sink)| {
+        let contents = read(input)?;
+        let damage = image_cloud_image::detect_corruption(&contents);
+        let line = work(input, contents, sink).await?;
         // Warn if the image is corrupt: the user may have a better copy.
         Ok::<_, CommandError>(
             damage.map_or_else(|| line.clone(), |damage| format!("{line}\nwarning: {damage}; it was locked as it is")),
         )
     };
-    if let [place] = places {
-        eprintln!("{}", with_slow_notice(cluster, one(place)).await?);
+    if let [target] = targets {
+        eprintln!("{}", with_slow_notice(cluster, process(target)).await?);
         return Ok(());
     }
-    each(places, "locked", async |place| one(place).await.map_err(|error| error.about(&place.0))).await
+    run_each(targets, "locked", async |target| process(target).await.map_err(|error| error.with_path(&target.0))).await
 }
 
 /// Where an image is sealed.
@@ -102,57 +106,68 @@ pub enum Encryption {
 }
 
 /// Seals images on behalf of their owner for a fixed set of recipients.
-pub struct Owner {
-    pub person: Arc<Person>,
-    pub sharing: Sharing,
+pub struct OwnerSealer {
+    pub session: Arc<UserSession>,
+    pub options: ShareOptions,
     /// View quota per recipient: `sharing.to` keyed by user ID.
-    pub readers: BTreeMap<UserId, u64>,
+    pub recipients: BTreeMap<UserId, u64>,
     signer: Arc<Signer>,
     encryption: Encryption,
     limits: Limits,
 }
 
-impl Owner {
+impl OwnerSealer {
     pub async fn new(
-        person: Arc<Person>,
-        sharing: Sharing,
+        session: Arc<UserSession>,
+        options: ShareOptions,
         encryption: Encryption,
         limits: Limits,
-    ) -> Result<Owner, CommandError> {
-        let readers = person.readers(&sharing.to).await?;
-        for (name, _) in &sharing.to {
-            if let Some(at) = person.known(name).await.ok().and_then(|known| known.reset) {
+    ) -> Result<OwnerSealer, CommandError> {
+        let recipients = session.resolve_recipients(&options.to).await?;
+        for (name, _) in &options.to {
+            if let Some(reset_at) = session.get_user(name).await.ok().and_then(|user| user.reset) {
                 eprintln!(
                     "{name} has new keys since {}, which an administrator has allowed: if you have not heard of it, ask {name}",
-                    date(at)
+                    date(reset_at)
                 );
             }
         }
-        let signer = Arc::new(person.signer().clone());
-        Ok(Owner { person, sharing, readers, signer, encryption, limits })
+        let signer = Arc::new(session.signer().clone());
+        Ok(OwnerSealer { session, options, recipients, signer, encryption, limits })
     }
 
     /// Seals an image and writes the sealed file.
-    pub async fn lock(&self, input: &Path, picture: Bytes, sink: &Sink) -> Result<Finished, CommandError> {
-        let Owner { person, sharing, readers, signer, encryption, limits } = self;
-        let (name, before, start) = (file_name(input), size(picture.len()), now());
+    pub async fn seal(&self, input: &Path, original: Bytes, sink: &Sink) -> Result<ProcessedImage, CommandError> {
+        let OwnerSealer { session, options, recipients, signer, encryption, limits } = self;
+        let (name, input_size, start) = (file_name(input), format_size(original.len()), now());
         if *encryption == Encryption::Local {
-            let image = person.lock_here((&name, &picture), readers, sharing, limits).await?;
-            let place = sink.write(&image)?;
-            let (input, written, after) = (input.display(), place.name(), size(image.len()));
-            let line = format!("locked {input} ({before}) here: {written} ({after}){}", remark_on_name(&place));
-            return Ok(Finished { image, place, line });
+            let image = session.seal_locally((&name, &original), recipients, options, limits).await?;
+            let output = sink.write(&image)?;
+            let (input, output_name, output_size) = (input.display(), output.name(), format_size(image.len()));
+            let line = format!(
+                "locked {input} ({input_size}) here: {output_name} ({output_size}){}",
+                extension_mismatch_note(&output)
+            );
+            return Ok(ProcessedImage { image, output, line });
         }
-        let answer = sharing::lock(&person.cluster, signer, (&name, picture), sharing, fresh_id()).await?;
-        finish("locked", input, &before, answer, now().since(start), sink)
+        let job_output =
+            sharing::seal_on_node(&session.cluster, signer, (&name, original), options, new_request_id()).await?;
+        write_result("locked", input, &input_size, job_output, now().since(start), sink)
     }
 
     /// Adds the sealed image to the local catalog so that commands can find it by ID.
-    pub fn keep(&self, input: &Path, original: &[u8], locked: &Finished) -> Result<SealedFile, CommandError> {
-        let file = SealedFile::of(locked.image.clone(), self.limits.clone())?;
-        let place = locked.place.file().and_then(|path| absolute(path).ok());
-        let original = Some(OriginalHash::of(original));
-        self.person.identity.keep(&KeptPicture { original, ..file.to_keep(file_name(input), place) })?;
+    pub fn add_to_catalog(
+        &self,
+        input: &Path,
+        original: &[u8],
+        sealed: &ProcessedImage,
+    ) -> Result<SealedFile, CommandError> {
+        let file = SealedFile::parse(sealed.image.clone(), self.limits.clone())?;
+        let path = sealed.output.file().and_then(|path| absolute(path).ok());
+        let original = Some(OriginalHash::from_bytes(original));
+        self.session
+            .identity
+            .save_catalog_entry(&CatalogEntry { original, ..file.to_catalog_entry(file_name(input), path) })?;
         Ok(file)
     }
 }

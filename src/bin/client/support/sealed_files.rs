@@ -5,7 +5,7 @@ use std::slice;
 
 use bytes::Bytes;
 use image_cloud_client::SealedFile;
-use image_cloud_client::keystore::KeptPicture;
+use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_image::Limits;
 
 use crate::support::exit::{CommandError, Exit};
@@ -28,7 +28,7 @@ pub struct ImagesArgument {
 impl ImagesArgument {
     /// Returns the image paths. Never empty.
     pub fn paths(&self) -> Result<Vec<PathBuf>, CommandError> {
-        files::locked(&self.images)
+        files::collect_sealed(&self.images)
     }
 }
 
@@ -50,71 +50,77 @@ impl ImagesAndUserArgument {
     pub fn parts(&self) -> Result<(Vec<PathBuf>, String), CommandError> {
         let (user, others) = self.others_and_user.split_last().expect("clap refuses a command line without a user");
         let images = [slice::from_ref(&self.image), others].concat();
-        Ok((files::locked(&images)?, user.to_string_lossy().into_owned()))
+        Ok((files::collect_sealed(&images)?, user.to_string_lossy().into_owned()))
     }
 }
 
 /// Resolves an image for commands that only deal with rights. An ID needs no file because the catalog stores the
 /// header.
-pub fn find(named: &Path, keys: &KeyArguments, target: &TargetArguments) -> Result<SealedFile, CommandError> {
+pub fn find(path_or_id: &Path, keys: &KeyArguments, target: &TargetArguments) -> Result<SealedFile, CommandError> {
     let limits = target.limits();
-    let Some(kept) = find_record(named, &keys.store)? else { return read(named, limits) };
-    SealedFile::of_kept(&kept, limits).ok_or_else(|| {
-        let text = format!("what was kept of {} was altered: name the locked file itself", kept.name);
-        CommandError::new(Exit::Damaged, text)
+    let Some(entry) = find_catalog_entry(path_or_id, &keys.store)? else { return read(path_or_id, limits) };
+    SealedFile::from_catalog_entry(&entry, limits).ok_or_else(|| {
+        let text = format!("what was kept of {} was altered: name the locked file itself", entry.name);
+        CommandError::new(Exit::Corrupt, text)
     })
 }
 
 /// Resolves an image for commands that unseal it. An ID refers to the file written when the image was sealed.
-pub fn find_whole(named: &Path, keys: &KeyArguments, target: &TargetArguments) -> Result<SealedFile, CommandError> {
-    match find_record(named, &keys.store)? {
-        Some(kept) => read_locked_file(kept, &target.limits()),
-        None => read(named, target.limits()),
+pub fn find_with_contents(
+    path_or_id: &Path,
+    keys: &KeyArguments,
+    target: &TargetArguments,
+) -> Result<SealedFile, CommandError> {
+    match find_catalog_entry(path_or_id, &keys.store)? {
+        Some(entry) => read_sealed_file(entry, &target.limits()),
+        None => read(path_or_id, target.limits()),
     }
 }
 
-/// Like [`find_whole`], but returns the bytes of any image file, sealed or not.
-pub fn file(named: &Path, store: &StoreArguments, target: &TargetArguments) -> Result<Bytes, CommandError> {
-    match find_record(named, store)? {
-        Some(kept) => Ok(read_locked_file(kept, &target.limits())?.bytes),
-        None => files::read(named, &target.limits()),
+/// Like [`find_with_contents`], but returns the bytes of any image file, sealed or not.
+pub fn read_bytes(path_or_id: &Path, store: &StoreArguments, target: &TargetArguments) -> Result<Bytes, CommandError> {
+    match find_catalog_entry(path_or_id, store)? {
+        Some(entry) => Ok(read_sealed_file(entry, &target.limits())?.bytes),
+        None => files::read(path_or_id, &target.limits()),
     }
 }
 
 /// Reads the sealed file that a catalog entry points to, if it still exists.
-pub fn read_locked_file(kept: KeptPicture, limits: &Limits) -> Result<SealedFile, CommandError> {
-    let found = kept.file.as_ref().and_then(|path| read(path, limits.clone()).ok());
-    found.filter(|file| file.image == kept.image).ok_or_else(|| {
-        let place = kept.file.map_or_else(|| "a pipe".to_owned(), |path| path.display().to_string());
-        let text = format!("{} was locked into {place}, and is not there any more: name the locked file", kept.name);
+pub fn read_sealed_file(entry: CatalogEntry, limits: &Limits) -> Result<SealedFile, CommandError> {
+    let sealed = entry.file.as_ref().and_then(|path| read(path, limits.clone()).ok());
+    sealed.filter(|file| file.image == entry.image).ok_or_else(|| {
+        let location = entry.file.map_or_else(|| "a pipe".to_owned(), |path| path.display().to_string());
+        let text =
+            format!("{} was locked into {location}, and is not there any more: name the locked file", entry.name);
         CommandError::new(Exit::NotFound, text)
     })
 }
 
 fn read(path: &Path, limits: Limits) -> Result<SealedFile, CommandError> {
-    Ok(SealedFile::of(files::read(path, &limits)?, limits)?)
+    Ok(SealedFile::parse(files::read(path, &limits)?, limits)?)
 }
 
-/// Looks up a catalog entry by ID prefix. Returns `None` if `named` is a file name.
-fn find_record(named: &Path, store: &StoreArguments) -> Result<Option<KeptPicture>, CommandError> {
+/// Looks up a catalog entry by ID prefix. Returns `None` if `path_or_id` is a file name.
+fn find_catalog_entry(path_or_id: &Path, store: &StoreArguments) -> Result<Option<CatalogEntry>, CommandError> {
     let is_id = |text: &&str| text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let Some(beginning) = named.to_str().filter(is_id).filter(|_| !named.exists()) else { return Ok(None) };
-    let mut found = store.open()?.pictures(&beginning.to_lowercase())?;
+    let Some(prefix) = path_or_id.to_str().filter(is_id).filter(|_| !path_or_id.exists()) else { return Ok(None) };
+    let mut entries = store.open()?.catalog_entries(&prefix.to_lowercase())?;
     // Multiple local users may have an entry for the same image.
-    found.sort_by_key(|kept| kept.image);
-    found.dedup_by_key(|kept| kept.image);
-    match found.len() {
+    entries.sort_by_key(|entry| entry.image);
+    entries.dedup_by_key(|entry| entry.image);
+    match entries.len() {
         0 => {
             let text = format!(
-                "there is no file {beginning}, and no picture whose id begins so was locked here: `client images` shows yours, and the \
+                "there is no file {prefix}, and no picture whose id begins so was locked here: `client images` shows yours, and the \
                  locked file itself always does"
             );
             Err(CommandError::new(Exit::NotFound, text))
         }
-        1 => Ok(found.pop()),
+        1 => Ok(entries.pop()),
         _ => {
-            let all: Vec<String> = found.iter().map(|kept| format!("{} ({})", kept.image, kept.name)).collect();
-            let text = format!("{beginning} is the beginning of several ids: type more of it; {}", all.join(", "));
+            let candidates: Vec<String> =
+                entries.iter().map(|entry| format!("{} ({})", entry.image, entry.name)).collect();
+            let text = format!("{prefix} is the beginning of several ids: type more of it; {}", candidates.join(", "));
             Err(CommandError::new(Exit::Usage, text))
         }
     }

@@ -9,29 +9,29 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::support::exit::{CommandError, Exit};
 
 /// Grace period for cleanup after a signal.
-pub const TIME_TO_END: Duration = Duration::from_millis(300);
+pub const EXIT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Grace period for `client serve` once [`IS_SERVING`] is set. It is longer because the command must deregister from
 /// the cluster.
-pub const TIME_TO_LEAVE: Duration = Duration::from_secs(5);
+pub const SERVE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether `client serve` is currently registered with the cluster.
 pub static IS_SERVING: AtomicBool = AtomicBool::new(false);
 
 /// Exits the process if it is still running when the grace period after a signal expires. A command that blocks its
 /// thread, e.g. on a passphrase prompt or a full pipe, cannot handle signals.
-pub async fn end_if_blocked(mut interrupt: Signal, mut terminate: Signal) {
+pub async fn force_exit_after_signal(mut interrupt: Signal, mut terminate: Signal) {
     let exit = tokio::select! {
         _ = interrupt.recv() => Exit::Interrupted,
         _ = terminate.recv() => Exit::Terminated,
     };
-    tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { TIME_TO_LEAVE } else { TIME_TO_END }).await;
+    tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { SERVE_EXIT_TIMEOUT } else { EXIT_TIMEOUT }).await;
     // The passphrase prompt may have disabled terminal echo.
-    turn_echo_on();
+    enable_echo();
     std::process::exit(exit as i32);
 }
 
-fn turn_echo_on() {
+fn enable_echo() {
     let Ok(terminal) = std::fs::File::open("/dev/tty") else { return };
     if let Ok(mut settings) = tcgetattr(&terminal) {
         settings.local_modes |= LocalModes::ECHO;
@@ -40,6 +40,6 @@ fn turn_echo_on() {
     }
 }
 
-pub fn watch(kind: SignalKind) -> Result<Signal, CommandError> {
-    signal(kind).map_err(|error| CommandError::new(Exit::Failed, format!("cannot watch for signals: {error}")))
+pub fn listen_for_signal(kind: SignalKind) -> Result<Signal, CommandError> {
+    signal(kind).map_err(|error| CommandError::new(Exit::Failure, format!("cannot watch for signals: {error}")))
 }

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::JoinedCluster;
-use image_cloud_base::config::{ClusterConfig, from_home};
-use image_cloud_client::api::{find_scheme, is_reached, node_runs_at};
-use image_cloud_client::keystore::{KeyStore, only_one};
-use image_cloud_client::runner::Chosen;
+use image_cloud_base::config::{ClusterConfig, expand_tilde};
+use image_cloud_client::api::{find_scheme, is_node_at, is_reachable};
+use image_cloud_client::keystore::{KeyStore, require_single_cluster};
+use image_cloud_client::runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
 use image_cloud_image::Limits;
 
@@ -56,7 +56,7 @@ impl TargetArguments {
             );
         }
         settings.request_deadline = request_deadline.unwrap_or(settings.request_deadline);
-        settings.on_wait = |why| eprintln!("client: waiting: {why}");
+        settings.on_wait = |reason| eprintln!("client: waiting: {reason}");
         Ok(Cluster::new(settings)?)
     }
 
@@ -64,18 +64,18 @@ impl TargetArguments {
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
         let mut credentials = self.credentials()?;
         let mut nodes;
-        if self.names_nodes() {
+        if self.has_explicit_nodes() {
             // An empty variable counts as unset.
-            let named = self.nodes.iter().filter(|text| !text.trim().is_empty());
-            nodes = named.map(|text| text.parse()).collect::<Result<_, _>>()?;
+            let addresses = self.nodes.iter().filter(|text| !text.trim().is_empty());
+            nodes = addresses.map(|text| text.parse()).collect::<Result<_, _>>()?;
             credentials.cluster = None;
-            self.add_joined(&mut nodes, &mut credentials)?;
+            self.merge_joined_cluster(&mut nodes, &mut credentials)?;
         } else {
-            let chosen = Chosen::load(self.config.as_deref(), None)?;
-            match &self.joined_cluster(&chosen)?[..] {
-                [] => nodes = NodeAddress::configured(&chosen.config),
+            let selected = SelectedCluster::load(self.config.as_deref(), None)?;
+            match &self.find_joined_cluster(&selected)?[..] {
+                [] => nodes = NodeAddress::from_config(&selected.config),
                 joined => {
-                    nodes = nodes_of(joined);
+                    nodes = unique_nodes(joined);
                     self.trust(joined, &mut credentials);
                 }
             }
@@ -86,32 +86,35 @@ impl TargetArguments {
         if may_lack_scheme && !credentials.authorities.is_empty() {
             find_scheme(&mut nodes);
         }
-        let answer_limit = self.limits().file_bytes();
+        let answer_limit = self.limits().max_file_bytes();
         Ok(ClientSettings { credentials, answer_limit, ..ClientSettings::new(nodes, rand::random()) })
     }
 
     /// Returns the cluster this machine has joined, unless a local cluster is configured, has data here or is running
     /// at the default addresses. Returns multiple clusters only if they share an address.
-    fn joined_cluster(&self, Chosen { config, file }: &Chosen) -> Result<Vec<JoinedCluster>, CommandError> {
-        let is_elsewhere = config.nodes.iter().any(|node| !node.http.is_loopback());
-        if file.is_some() || is_elsewhere || config.secrets_directory().exists() {
+    fn find_joined_cluster(
+        &self,
+        SelectedCluster { config, file }: &SelectedCluster,
+    ) -> Result<Vec<JoinedCluster>, CommandError> {
+        let has_remote_nodes = config.nodes.iter().any(|node| !node.http.is_loopback());
+        if file.is_some() || has_remote_nodes || config.secrets_directory().exists() {
             return Ok(Vec::new());
         }
-        let joined = self.joined();
-        let runs_here = || config.nodes.iter().any(|node| node_runs_at(&node.http.to_string()));
-        if matches!(&joined, Ok(joined) if joined.is_empty()) || runs_here() {
+        let joined = self.joined_clusters();
+        let is_running_locally = || config.nodes.iter().any(|node| is_node_at(&node.http.to_string()));
+        if matches!(&joined, Ok(joined) if joined.is_empty()) || is_running_locally() {
             return Ok(Vec::new());
         }
-        only_one(joined?).map_err(|several| {
-            let users = |cluster| self.keys().ok()??.names(cluster).ok();
-            let choice = |joined: &JoinedCluster| {
+        require_single_cluster(joined?).map_err(|candidates| {
+            let users = |cluster| self.key_store().ok()??.names(cluster).ok();
+            let format_choice = |joined: &JoinedCluster| {
                 let users = users(joined.cluster).unwrap_or_default().join(", ");
                 format!("--nodes {} (with keys of {users})", joined.nodes[0])
             };
-            let choices = several.iter().map(choice).collect::<Vec<_>>().join(" or ");
+            let choices = candidates.iter().map(format_choice).collect::<Vec<_>>().join(" or ");
             let text = format!(
                 "this machine has joined {} clusters: add {choices}; CLOUD_NODES does so for a whole terminal",
-                several.len()
+                candidates.len()
             );
             CommandError::new(Exit::Usage, text)
         })
@@ -119,7 +122,7 @@ impl TargetArguments {
 
     /// Merges in the recorded details of the joined cluster that owns these addresses: its CA and, if the given nodes
     /// are unreachable, its other nodes. An unknown address may belong to a joined cluster that has moved.
-    fn add_joined(
+    fn merge_joined_cluster(
         &self,
         nodes: &mut Vec<NodeAddress>,
         credentials: &mut ClientCredentials,
@@ -127,72 +130,72 @@ impl TargetArguments {
         if !nodes.iter().any(|node| node.url.starts_with("https:")) {
             return Ok(());
         }
-        let joined = self.joined()?;
-        let is_named = |cluster: &&JoinedCluster| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
-        let named: Vec<JoinedCluster> = joined.iter().filter(is_named).cloned().collect();
-        if named.is_empty() {
+        let joined = self.joined_clusters()?;
+        let matches_address = |cluster: &&JoinedCluster| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
+        let matching: Vec<JoinedCluster> = joined.iter().filter(matches_address).cloned().collect();
+        if matching.is_empty() {
             if credentials.authorities.is_empty() {
                 credentials.authorities = joined.iter().flat_map(JoinedCluster::authorities).collect();
             }
             return Ok(());
         }
-        self.trust(&named, credentials);
-        if !nodes.iter().any(|node| is_reached(&node.url)) {
-            *nodes = nodes_of(&named);
+        self.trust(&matching, credentials);
+        if !nodes.iter().any(|node| is_reachable(&node.url)) {
+            *nodes = unique_nodes(&matching);
         }
         Ok(())
     }
 
     /// Trusts the CAs of these clusters, unless `--ca` is set.
     fn trust(&self, clusters: &[JoinedCluster], credentials: &mut ClientCredentials) {
-        let authorities: Vec<_> = clusters.iter().flat_map(JoinedCluster::authorities).collect();
-        if self.ca.is_some() || credentials.authorities.iter().any(|known| authorities.contains(known)) {
+        let ca_certs: Vec<_> = clusters.iter().flat_map(JoinedCluster::authorities).collect();
+        if self.ca.is_some() || credentials.authorities.iter().any(|ca| ca_certs.contains(ca)) {
             return;
         }
         // The local credentials belong to a different cluster, whose token must not be sent to this one.
         *credentials = ClientCredentials {
-            authorities,
+            authorities: ca_certs,
             token: credentials.token.take().filter(|_| self.admin_token_file.is_some()),
             cluster: None,
         };
     }
 
     /// Returns the clusters this machine has joined.
-    fn joined(&self) -> Result<Vec<JoinedCluster>, CommandError> {
-        self.keys()?.map_or(Ok(Vec::new()), |keys| Ok(keys.clusters()?))
+    fn joined_clusters(&self) -> Result<Vec<JoinedCluster>, CommandError> {
+        self.key_store()?.map_or(Ok(Vec::new()), |keys| Ok(keys.clusters()?))
     }
 
     /// Opens the local key store, which also records joined clusters. Returns `None` if it does not exist yet or there
     /// is no home directory.
-    fn keys(&self) -> Result<Option<KeyStore>, CommandError> {
-        let named =
-            || std::env::var_os("CLOUD_KEYS").filter(|path| !path.is_empty()).map(|path| from_home(path.into()));
-        let keys = StoreArguments { keys: self.keys.clone().or_else(named) };
+    fn key_store(&self) -> Result<Option<KeyStore>, CommandError> {
+        let from_env =
+            || std::env::var_os("CLOUD_KEYS").filter(|path| !path.is_empty()).map(|path| expand_tilde(path.into()));
+        let keys = StoreArguments { keys: self.keys.clone().or_else(from_env) };
         match keys.directory() {
             Ok(directory) if directory.exists() => Ok(Some(KeyStore::open(&directory)?)),
             _ => Ok(None),
         }
     }
 
-    fn names_nodes(&self) -> bool {
+    fn has_explicit_nodes(&self) -> bool {
         self.nodes.iter().any(|text| !text.trim().is_empty())
     }
 
     /// Returns the configured image limits, or the defaults if the configuration is missing or invalid.
     pub fn limits(&self) -> Limits {
         let limits = ClusterConfig::load(self.config.as_deref()).unwrap_or_default().limits;
-        Limits::configured(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
+        Limits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
     }
 
     /// Loads the credentials. An invalid configuration is ignored because `--nodes` does not need one.
     pub fn credentials(&self) -> Result<ClientCredentials, CommandError> {
         let config = ClusterConfig::load(self.config.as_deref()).unwrap_or_default();
-        Ok(ClientCredentials::found(&config, self.admin_token_file.as_deref(), self.ca.as_deref())?)
+        Ok(ClientCredentials::load(&config, self.admin_token_file.as_deref(), self.ca.as_deref())?)
     }
 }
 
 /// Returns the nodes of these clusters without duplicates.
-fn nodes_of(clusters: &[JoinedCluster]) -> Vec<NodeAddress> {
+fn unique_nodes(clusters: &[JoinedCluster]) -> Vec<NodeAddress> {
     let urls: BTreeSet<&String> = clusters.iter().flat_map(|cluster| &cluster.nodes).collect();
     urls.into_iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
 }
@@ -204,26 +207,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn named_nodes_come_before_the_file() {
+    fn nodes_flag_overrides_config_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("cluster.toml");
         std::fs::write(&path, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
-        let from = |nodes: &[&str]| {
+        let resolve_nodes = |nodes: &[&str]| {
             let nodes = nodes.iter().map(|&text| text.to_owned()).collect();
             let target = TargetArguments { nodes, config: Some(path.clone()), ..TargetArguments::default() };
             target.settings().map(|settings| settings.nodes)
         };
-        let file = from(&[]).unwrap();
-        assert_eq!((file[0].node, file[0].url.as_str()), (Some(NodeId(7)), "http://127.0.0.1:9999"));
-        let named = from(&["127.0.0.1:1", "", "http://127.0.0.1:2"]).unwrap();
-        let urls: Vec<_> = named.iter().map(|node| node.url.as_str()).collect();
+        let from_file = resolve_nodes(&[]).unwrap();
+        assert_eq!((from_file[0].node, from_file[0].url.as_str()), (Some(NodeId(7)), "http://127.0.0.1:9999"));
+        let explicit = resolve_nodes(&["127.0.0.1:1", "", "http://127.0.0.1:2"]).unwrap();
+        let urls: Vec<_> = explicit.iter().map(|node| node.url.as_str()).collect();
         assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
-        assert_eq!(from(&["nonsense::"]).unwrap_err().exit, Exit::Usage);
+        assert_eq!(resolve_nodes(&["nonsense::"]).unwrap_err().exit, Exit::Usage);
     }
 
     /// The client must be able to send, read and unseal any image that the configured nodes can seal.
     #[test]
-    fn the_limits_are_those_of_the_configuration() {
+    fn limits_come_from_config() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("cluster.toml");
         let limits = |text: &str| {
@@ -238,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_file_that_is_missing_is_not_found() {
+    fn missing_config_file_is_not_found_error() {
         let missing = TargetArguments { config: Some("no/such.toml".into()), ..TargetArguments::default() };
         assert_eq!(missing.settings().unwrap_err().exit, Exit::NotFound);
     }

@@ -8,7 +8,7 @@ use super::files::{self, SecretDirectory};
 
 /// File name of the admin token.
 pub const ADMIN_TOKEN_FILE: &str = "admin.token";
-const DIGITS: usize = 64;
+const TOKEN_HEX_LEN: usize = 64;
 
 /// An admin token. Redacted in `Debug` output.
 #[derive(Clone)]
@@ -25,8 +25,8 @@ impl AdminToken {
     ///
     /// # Errors
     /// Fails if the system RNG is unavailable.
-    pub fn fresh() -> Result<AdminToken, SecretsError> {
-        Ok(AdminToken(files::hex(&files::random::<{ DIGITS / 2 }>()?)))
+    pub fn generate() -> Result<AdminToken, SecretsError> {
+        Ok(AdminToken(files::encode_hex(&files::random_bytes::<{ TOKEN_HEX_LEN / 2 }>()?)))
     }
 
     /// Replaces the token in a secrets directory with a new one.
@@ -35,8 +35,8 @@ impl AdminToken {
     /// Fails if the directory has no token, or on an I/O error.
     pub fn renew(directory: &Path) -> Result<(), SecretsError> {
         let directory = SecretDirectory::open(directory)?;
-        directory.existing(ADMIN_TOKEN_FILE)?;
-        directory.write(ADMIN_TOKEN_FILE, &AdminToken::fresh()?.line())
+        directory.existing_path(ADMIN_TOKEN_FILE)?;
+        directory.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())
     }
 
     /// Reads a token from a file with mode 0600.
@@ -50,8 +50,8 @@ impl AdminToken {
     /// Derives the read-only token used by monitoring clients such as Prometheus. It needs no storage, and renewing the
     /// admin token invalidates it.
     #[must_use]
-    pub fn for_looking(&self) -> AdminToken {
-        AdminToken(files::hex(&blake3::derive_key("image-cloud 2026 look-only token v1", self.0.as_bytes())))
+    pub fn to_read_only(&self) -> AdminToken {
+        AdminToken(files::encode_hex(&blake3::derive_key("image-cloud 2026 look-only token v1", self.0.as_bytes())))
     }
 
     /// Returns the value for an `Authorization: Bearer` header.
@@ -59,20 +59,20 @@ impl AdminToken {
         &self.0
     }
 
-    /// Returns whether `shown` equals this token. Compares BLAKE3 hashes, whose equality is constant-time, to avoid a
+    /// Returns whether `candidate` equals this token. Compares BLAKE3 hashes, whose equality is constant-time, to avoid a
     /// timing side channel.
-    pub fn is(&self, shown: &str) -> bool {
-        blake3::hash(shown.as_bytes()) == blake3::hash(self.0.as_bytes())
+    pub fn matches(&self, candidate: &str) -> bool {
+        blake3::hash(candidate.as_bytes()) == blake3::hash(self.0.as_bytes())
     }
 
     /// Formats the token as a single line, so that a shell can substitute the file into a header.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn to_file_contents(&self) -> String {
         format!("{}\n", self.0)
     }
 }
 
 fn parse(text: &str) -> Option<AdminToken> {
     let digits = text.trim();
-    let is_token = digits.len() == DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_token.then(|| AdminToken(digits.to_owned()))
+    let is_valid = digits.len() == TOKEN_HEX_LEN && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid.then(|| AdminToken(digits.to_owned()))
 }

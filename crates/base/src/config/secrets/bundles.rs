@@ -2,29 +2,29 @@
 
 use std::path::{Path, PathBuf};
 
-use super::certificate_authority::{Authority, Validity};
+use super::certificate_authority::{CertificateAuthority, Validity};
 use super::cluster_key::{self, CLUSTER_KEY_FILE};
 use super::files::{self, SecretDirectory};
-use super::{ADMIN_TOKEN_FILE, AUTHORITY_FILE, AdminToken, OLD_KEYS_FILE, SecretsError, now_s};
+use super::{ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, OLD_KEYS_FILE, SecretsError, now_s};
 use crate::config::ConfiguredNode;
 use crate::id::NodeId;
 
-const OPERATOR: &str = "operator";
+const OPERATOR_DIR: &str = "operator";
 
-/// The operation that [`make`] performs.
+/// The operation that [`generate`] performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occasion {
+pub enum BundleAction {
     /// Generates the secrets for a new cluster.
     Create,
     /// Reissues all node certificates, including those of newly added nodes. Preserves the cluster key, CA and admin
     /// token.
     Renew,
-    /// Generates the bundle for an additional or replacement node. Like [`Occasion::Renew`], but leaves the other
+    /// Generates the bundle for an additional or replacement node. Like [`BundleAction::Renew`], but leaves the other
     /// bundles unchanged.
     Add,
 }
 
-/// The directories written by [`make`].
+/// The directories written by [`generate`].
 #[derive(Clone, Debug)]
 pub struct Bundles {
     /// The operator's directory. Only this directory contains the CA key.
@@ -35,77 +35,77 @@ pub struct Bundles {
     pub valid_until_s: u64,
 }
 
-/// Writes the operator's bundle and one bundle per node to `out`, with modes 0700 and 0600.
+/// Writes the operator's bundle and one bundle per node to `out_dir`, with modes 0700 and 0600.
 ///
 /// # Errors
 /// Fails when creating over an existing cluster, when renewing a nonexistent one, or on an I/O error.
-pub fn make(out: &Path, nodes: &[ConfiguredNode], occasion: Occasion) -> Result<Bundles, SecretsError> {
-    let path = out.join(OPERATOR);
-    let operator = match occasion {
+pub fn generate(out_dir: &Path, nodes: &[ConfiguredNode], action: BundleAction) -> Result<Bundles, SecretsError> {
+    let path = out_dir.join(OPERATOR_DIR);
+    let operator = match action {
         // Allow an existing empty directory, such as a new container volume.
-        Occasion::Create if path.exists() && !SecretDirectory::open(&path)?.names()?.is_empty() => {
+        BundleAction::Create if path.exists() && !SecretDirectory::open(&path)?.names()?.is_empty() => {
             return Err(SecretsError::Exists { path });
         }
-        Occasion::Create => {
-            SecretDirectory::create(out)?;
+        BundleAction::Create => {
+            SecretDirectory::create(out_dir)?;
             let operator = SecretDirectory::create(&path)?;
-            operator.write(CLUSTER_KEY_FILE, &cluster_key::fresh()?)?;
-            operator.write(ADMIN_TOKEN_FILE, &AdminToken::fresh()?.line())?;
-            Authority::fresh(Validity::of_authority(now_s()))?.store(&operator)?;
+            operator.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
+            operator.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
+            CertificateAuthority::generate(Validity::for_ca(now_s()))?.store(&operator)?;
             operator
         }
-        Occasion::Renew | Occasion::Add => SecretDirectory::open(&path)?,
+        BundleAction::Renew | BundleAction::Add => SecretDirectory::open(&path)?,
     };
-    let authority = Authority::load(&operator)?;
-    let valid = Validity::of_node(now_s());
-    let mut made = Vec::new();
+    let ca = CertificateAuthority::load(&operator)?;
+    let validity = Validity::for_node(now_s());
+    let mut node_dirs = Vec::new();
     for node in nodes {
-        let path = out.join(format!("node-{}", node.id));
+        let path = out_dir.join(format!("node-{}", node.id));
         let bundle = SecretDirectory::create(&path)?;
         if operator.has(OLD_KEYS_FILE) {
-            copy(&operator, &bundle, OLD_KEYS_FILE)?;
+            copy_secret(&operator, &bundle, OLD_KEYS_FILE)?;
         }
-        for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, AUTHORITY_FILE] {
-            copy(&operator, &bundle, name)?;
+        for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_CERT_FILE] {
+            copy_secret(&operator, &bundle, name)?;
         }
-        authority.issue(node.id, &[node.http.clone(), node.peer_address()], valid)?.store(&bundle, node.id)?;
-        made.push((node.id, path));
+        ca.issue(node.id, &[node.http.clone(), node.peer_address()], validity)?.store(&bundle, node.id)?;
+        node_dirs.push((node.id, path));
     }
-    Ok(Bundles { operator: path, nodes: made, valid_until_s: valid.until_s })
+    Ok(Bundles { operator: path, nodes: node_dirs, valid_until_s: validity.until_s })
 }
 
-/// Returns the operator's directory under `out`.
-pub fn operator(out: &Path) -> PathBuf {
-    out.join(OPERATOR)
+/// Returns the operator's directory under `out_dir`.
+pub fn operator_dir(out_dir: &Path) -> PathBuf {
+    out_dir.join(OPERATOR_DIR)
 }
 
-/// Copies the operator's cluster keys to every bundle in `out`, and returns the bundle paths.
+/// Copies the operator's cluster keys to every bundle in `out_dir`, and returns the bundle paths.
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
-pub fn spread_keys(out: &Path) -> Result<Vec<PathBuf>, SecretsError> {
+pub fn distribute_keys(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     // Copy the old keys first, so that a bundle never lacks a key.
-    spread(out, &[OLD_KEYS_FILE, CLUSTER_KEY_FILE])
+    distribute(out_dir, &[OLD_KEYS_FILE, CLUSTER_KEY_FILE])
 }
 
-/// Generates a new admin token, copies it to every bundle in `out`, and returns the bundle paths.
+/// Generates a new admin token, copies it to every bundle in `out_dir`, and returns the bundle paths.
 ///
 /// # Errors
-/// Same as [`spread_keys`].
-pub fn new_token(out: &Path) -> Result<Vec<PathBuf>, SecretsError> {
-    AdminToken::renew(&operator(out))?;
-    spread(out, &[ADMIN_TOKEN_FILE])
+/// Same as [`distribute_keys`].
+pub fn rotate_token(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
+    AdminToken::renew(&operator_dir(out_dir))?;
+    distribute(out_dir, &[ADMIN_TOKEN_FILE])
 }
 
-fn spread(out: &Path, files: &[&str]) -> Result<Vec<PathBuf>, SecretsError> {
-    let operator = SecretDirectory::open(&operator(out))?;
+fn distribute(out_dir: &Path, file_names: &[&str]) -> Result<Vec<PathBuf>, SecretsError> {
+    let operator = SecretDirectory::open(&operator_dir(out_dir))?;
     let is_bundle = |name: &str| name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
     let mut bundles = Vec::new();
-    for entry in std::fs::read_dir(out).map_err(files::unusable(out))? {
-        let path = entry.map_err(files::unusable(out))?.path();
+    for entry in std::fs::read_dir(out_dir).map_err(files::io_error(out_dir))? {
+        let path = entry.map_err(files::io_error(out_dir))?.path();
         if path.is_dir() && path.file_name().and_then(|name| name.to_str()).is_some_and(is_bundle) {
             let bundle = SecretDirectory::open(&path)?;
-            files.iter().try_for_each(|name| copy(&operator, &bundle, name))?;
+            file_names.iter().try_for_each(|name| copy_secret(&operator, &bundle, name))?;
             bundles.push(path);
         }
     }
@@ -113,7 +113,7 @@ fn spread(out: &Path, files: &[&str]) -> Result<Vec<PathBuf>, SecretsError> {
     Ok(bundles)
 }
 
-pub(super) fn copy(from: &SecretDirectory, to: &SecretDirectory, name: &str) -> Result<(), SecretsError> {
-    let text = files::read(&from.existing(name)?)?;
+pub(super) fn copy_secret(from: &SecretDirectory, to: &SecretDirectory, name: &str) -> Result<(), SecretsError> {
+    let text = files::read(&from.existing_path(name)?)?;
     to.write(name, &(text + "\n"))
 }

@@ -13,17 +13,17 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-use super::credentials::{self, DAY_S, cluster_of_authority, node_name};
+use super::credentials::{self, SECS_PER_DAY, cluster_name_from_ca, node_name};
 use super::files::{self, SecretDirectory};
-use super::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, CertificateFault, SecretsError};
+use super::{CA_CERT_FILE, CA_KEY_FILE, CredentialsError, SecretsError};
 use crate::id::NodeId;
 use crate::protocol::address::Address;
 
 /// Lifetime of a node certificate, in years.
-pub const NODE_YEARS: u64 = 5;
-const AUTHORITY_YEARS: u64 = 10;
+pub const NODE_VALIDITY_YEARS: u64 = 5;
+const CA_VALIDITY_YEARS: u64 = 10;
 
-const YEAR_S: u64 = 365 * DAY_S;
+const SECS_PER_YEAR: u64 = 365 * SECS_PER_DAY;
 
 /// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,40 +37,40 @@ pub struct Validity {
 impl Validity {
     /// Returns the validity period of a node certificate issued at `now_s`, backdated by one day to tolerate clock
     /// skew.
-    pub fn of_node(now_s: u64) -> Validity {
-        Validity { from_s: now_s.saturating_sub(DAY_S), until_s: now_s + NODE_YEARS * YEAR_S }
+    pub fn for_node(now_s: u64) -> Validity {
+        Validity { from_s: now_s.saturating_sub(SECS_PER_DAY), until_s: now_s + NODE_VALIDITY_YEARS * SECS_PER_YEAR }
     }
 
     /// Returns the validity period of a CA certificate issued at `now_s`.
-    pub fn of_authority(now_s: u64) -> Validity {
-        Validity { from_s: now_s.saturating_sub(DAY_S), until_s: now_s + AUTHORITY_YEARS * YEAR_S }
+    pub fn for_ca(now_s: u64) -> Validity {
+        Validity { from_s: now_s.saturating_sub(SECS_PER_DAY), until_s: now_s + CA_VALIDITY_YEARS * SECS_PER_YEAR }
     }
 }
 
 /// Issues node certificates for one cluster.
-pub struct Authority {
+pub struct CertificateAuthority {
     cluster: String,
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// A newly issued certificate and its private key, both PEM-encoded.
-pub struct Issued {
+pub struct IssuedCertificate {
     pub certificate_pem: String,
     pub key_pem: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a CA for a new cluster with a random name.
     ///
     /// # Errors
     /// Fails if the system RNG is unavailable or certificate generation fails.
-    pub fn fresh(valid: Validity) -> Result<Authority, SecretsError> {
-        let cluster = files::hex(&files::random::<6>()?);
+    pub fn generate(validity: Validity) -> Result<CertificateAuthority, SecretsError> {
+        let cluster = files::encode_hex(&files::random_bytes::<6>()?);
         let key = KeyPair::generate().map_err(issuing_error)?;
-        let params = authority_params(&cluster, valid)?;
+        let params = ca_params(&cluster, validity)?;
         let certificate_pem = params.self_signed(&key).map_err(issuing_error)?.pem();
-        Ok(Authority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
+        Ok(CertificateAuthority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 
     /// Returns the cluster name.
@@ -85,16 +85,21 @@ impl Authority {
 
     /// Issues a node certificate. Its subject alternative names also cover loopback and the hosts in `addresses`, for
     /// client connections.
-    pub fn issue(&self, node: NodeId, addresses: &[Address], valid: Validity) -> Result<Issued, SecretsError> {
+    pub fn issue(
+        &self,
+        node: NodeId,
+        addresses: &[Address],
+        validity: Validity,
+    ) -> Result<IssuedCertificate, SecretsError> {
         let key = KeyPair::generate().map_err(issuing_error)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(&format!("node {node} of Image Cloud {}", self.cluster));
-        let mut names = vec![dns(&node_name(node, &self.cluster))?, dns("localhost")?];
+        let mut names = vec![dns_san(&node_name(node, &self.cluster))?, dns_san("localhost")?];
         names.extend([Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].map(SanType::IpAddress));
         for address in addresses.iter().filter(|address| !address.is_unspecified()) {
             let name = match address {
                 Address::Ip(address) => SanType::IpAddress(address.ip()),
-                Address::Name(name, _) => dns(name)?,
+                Address::Name(name, _) => dns_san(name)?,
             };
             if !names.contains(&name) {
                 names.push(name);
@@ -105,41 +110,41 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        (params.not_before, params.not_after) = (date(valid.from_s)?, date(valid.until_s)?);
+        (params.not_before, params.not_after) = (to_datetime(validity.from_s)?, to_datetime(validity.until_s)?);
         let certificate = params.signed_by(&key, &self.issuer).map_err(issuing_error)?;
-        Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+        Ok(IssuedCertificate { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
     /// Loads the CA from a secrets directory.
     ///
     /// # Errors
     /// Fails if the certificate or key is missing, too permissive or corrupt.
-    pub fn open(directory: &Path) -> Result<Authority, SecretsError> {
-        Authority::load(&SecretDirectory::open(directory)?)
+    pub fn open(directory: &Path) -> Result<CertificateAuthority, SecretsError> {
+        CertificateAuthority::load(&SecretDirectory::open(directory)?)
     }
 
-    pub(super) fn load(directory: &SecretDirectory) -> Result<Authority, SecretsError> {
-        let path = directory.existing(AUTHORITY_FILE)?;
-        let fault = |fault| SecretsError::Certificate { path: path.clone(), fault };
+    pub(super) fn load(directory: &SecretDirectory) -> Result<CertificateAuthority, SecretsError> {
+        let path = directory.existing_path(CA_CERT_FILE)?;
+        let to_error = |to_error| SecretsError::Certificate { path: path.clone(), fault: to_error };
         let certificate_pem = files::read(&path)?;
-        let cluster = cluster_of_authority(&credentials::authority_of_pem(&certificate_pem).map_err(fault)?);
-        let cluster = cluster.ok_or_else(|| fault(CertificateFault::NoAuthority))?;
+        let cluster = cluster_name_from_ca(&credentials::parse_ca_pem(&certificate_pem).map_err(to_error)?);
+        let cluster = cluster.ok_or_else(|| to_error(CredentialsError::NoAuthority))?;
 
-        let path = directory.existing(AUTHORITY_KEY_FILE)?;
+        let path = directory.existing_path(CA_KEY_FILE)?;
         let key = KeyPair::from_pem(&files::read(&path)?);
-        let key = key.map_err(|_| SecretsError::Certificate { path, fault: CertificateFault::NotPem })?;
+        let key = key.map_err(|_| SecretsError::Certificate { path, fault: CredentialsError::NotPem })?;
         // Issuing uses only the issuer's name and key, so the validity period is irrelevant here.
-        let params = authority_params(&cluster, Validity { from_s: 0, until_s: 0 })?;
-        Ok(Authority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
+        let params = ca_params(&cluster, Validity { from_s: 0, until_s: 0 })?;
+        Ok(CertificateAuthority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 
     pub(super) fn store(&self, directory: &SecretDirectory) -> Result<(), SecretsError> {
-        directory.write(AUTHORITY_KEY_FILE, &self.issuer.key().serialize_pem())?;
-        directory.write(AUTHORITY_FILE, &self.certificate_pem)
+        directory.write(CA_KEY_FILE, &self.issuer.key().serialize_pem())?;
+        directory.write(CA_CERT_FILE, &self.certificate_pem)
     }
 }
 
-impl Issued {
+impl IssuedCertificate {
     pub(super) fn store(&self, directory: &SecretDirectory, node: NodeId) -> Result<(), SecretsError> {
         directory.write(&credentials::key_file(node), &self.key_pem)?;
         directory.write(&credentials::certificate_file(node), &self.certificate_pem)
@@ -148,27 +153,27 @@ impl Issued {
 
 /// Builds the CA's certificate parameters. The CA name is derived from the cluster name, so issuing does not require
 /// parsing the CA certificate.
-fn authority_params(cluster: &str, valid: Validity) -> Result<CertificateParams, SecretsError> {
+fn ca_params(cluster: &str, validity: Validity) -> Result<CertificateParams, SecretsError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("Image Cloud {cluster}"));
-    params.subject_alt_names = vec![dns(&credentials::authority_name(cluster))?];
+    params.subject_alt_names = vec![dns_san(&credentials::ca_name(cluster))?];
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    (params.not_before, params.not_after) = (date(valid.from_s)?, date(valid.until_s)?);
+    (params.not_before, params.not_after) = (to_datetime(validity.from_s)?, to_datetime(validity.until_s)?);
     Ok(params)
 }
 
 fn common_name(name: &str) -> DistinguishedName {
-    let mut distinguished = DistinguishedName::new();
-    distinguished.push(DnType::CommonName, name);
-    distinguished
+    let mut distinguished_name = DistinguishedName::new();
+    distinguished_name.push(DnType::CommonName, name);
+    distinguished_name
 }
 
-fn dns(name: &str) -> Result<SanType, SecretsError> {
+fn dns_san(name: &str) -> Result<SanType, SecretsError> {
     Ok(SanType::DnsName(name.try_into().map_err(issuing_error)?))
 }
 
-fn date(unix_s: u64) -> Result<OffsetDateTime, SecretsError> {
+fn to_datetime(unix_s: u64) -> Result<OffsetDateTime, SecretsError> {
     OffsetDateTime::from_unix_timestamp(unix_s as i64).map_err(|error| SecretsError::Issuing(error.to_string()))
 }
 

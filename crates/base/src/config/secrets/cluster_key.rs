@@ -11,7 +11,7 @@ use crate::id::KeyId;
 
 /// File name of the cluster key.
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
-const FIRST_LINE: &str = "image-cloud cluster key 1";
+const FILE_HEADER: &str = "image-cloud cluster key 1";
 
 /// The 32 secret bytes of a cluster key. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct KeyBytes(pub [u8; 32]);
 impl KeyBytes {
     /// Returns the key's public identifier.
     pub fn id(&self) -> KeyId {
-        KeyId::of(&self.0)
+        KeyId::from_key(&self.0)
     }
 }
 
@@ -39,20 +39,20 @@ pub fn read_cluster_key(path: &Path) -> Result<KeyBytes, SecretsError> {
 }
 
 pub(super) fn read(directory: &SecretDirectory) -> Result<KeyBytes, SecretsError> {
-    read_cluster_key(&directory.existing(CLUSTER_KEY_FILE)?)
+    read_cluster_key(&directory.existing_path(CLUSTER_KEY_FILE)?)
 }
 
 /// Generates a random key and returns its file contents.
-pub(super) fn fresh() -> Result<String, SecretsError> {
-    Ok(render(&files::random()?))
+pub(super) fn generate() -> Result<String, SecretsError> {
+    Ok(render(&files::random_bytes()?))
 }
 
 pub(super) fn render(key: &[u8; 32]) -> String {
-    format!("{FIRST_LINE}\n{}\n", files::hex(key))
+    format!("{FILE_HEADER}\n{}\n", files::encode_hex(key))
 }
 
 pub(super) fn parse(text: &str) -> Option<[u8; 32]> {
-    from_hex(text.strip_prefix(FIRST_LINE)?.trim())
+    from_hex(text.strip_prefix(FILE_HEADER)?.trim())
 }
 
 pub(super) fn from_hex(digits: &str) -> Option<[u8; 32]> {

@@ -9,19 +9,19 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
-use super::files::{self, SecretDirectory, unusable};
-use super::{AUTHORITY_FILE, SecretsError};
+use super::files::{self, SecretDirectory, io_error};
+use super::{CA_CERT_FILE, SecretsError};
 use crate::config::text_encoding;
 use crate::id::NodeId;
 
-pub(super) const DAY_S: u64 = 24 * 60 * 60;
+pub(super) const SECS_PER_DAY: u64 = 24 * 60 * 60;
 
 /// The last DNS label of the node and CA names in cluster certificates.
-const SUFFIX: &str = "image-cloud";
+const DNS_SUFFIX: &str = "image-cloud";
 
 /// The reason a node or CA certificate is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum CertificateFault {
+pub enum CredentialsError {
     #[error("it is not PEM of the expected kind; restore it from a copy")]
     NotPem,
     #[error("it is not the authority of an Image Cloud; copy ca.pem from the directory that `cloud-node init` made")]
@@ -32,7 +32,7 @@ pub enum CertificateFault {
     NotSigned(String),
     #[error(
         "it expired {} days ago; make a new one with `cloud-node init --renew` where ca.key is, and copy the bundle again",
-        .ago_s / DAY_S
+        .ago_s / SECS_PER_DAY
     )]
     Expired { ago_s: u64 },
     #[error("it is not valid yet; set the clock of this machine")]
@@ -70,99 +70,100 @@ impl Credentials {
     /// Parses PEM credentials and verifies the certificate's node name, CA signature and validity period.
     pub fn new(
         node: NodeId,
-        authority_pem: &str,
+        ca_pem: &str,
         certificate_pem: &str,
         key_pem: &str,
         now_s: u64,
-    ) -> Result<Credentials, CertificateFault> {
-        let authority = authority_of_pem(authority_pem)?;
-        let cluster = cluster_of_authority(&authority).ok_or(CertificateFault::NoAuthority)?;
-        let not_pem = |_| CertificateFault::NotPem;
+    ) -> Result<Credentials, CredentialsError> {
+        let authority = parse_ca_pem(ca_pem)?;
+        let cluster = cluster_name_from_ca(&authority).ok_or(CredentialsError::NoAuthority)?;
+        let not_pem = |_| CredentialsError::NotPem;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(not_pem)?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(not_pem)?;
-        check(&authority, &certificate, &node_name(node, &cluster), now_s)?;
+        verify_certificate(&authority, &certificate, &node_name(node, &cluster), now_s)?;
         Ok(Credentials { node, cluster, authority, certificate, key })
     }
 
     /// Returns the expiry time of the node certificate, in Unix seconds.
-    pub fn ends_at_s(&self) -> u64 {
+    pub fn expires_at_s(&self) -> u64 {
         // `webpki` exposes the expiry time only in the error for an expired certificate.
-        let far = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 2));
+        let far_future = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 2));
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
-        let own = EndEntityCert::try_from(&self.certificate).ok();
+        let end_entity = EndEntityCert::try_from(&self.certificate).ok();
         let anchor = anchor_from_trusted_cert(&self.authority).ok();
-        let (Some(own), Some(anchor)) = (own, anchor) else { return 0 };
-        match own.verify_for_usage(algorithms, &[anchor], &[], far, KeyUsage::client_auth(), None, None) {
+        let (Some(end_entity), Some(anchor)) = (end_entity, anchor) else { return 0 };
+        match end_entity.verify_for_usage(algorithms, &[anchor], &[], far_future, KeyUsage::client_auth(), None, None) {
             Err(webpki::Error::CertExpired { not_after, .. }) => not_after.as_secs(),
             _ => 0,
         }
     }
 
     /// Returns whether the certificate is valid for clients that connect to `address`.
-    pub(super) fn are_valid_at(&self, address: IpAddr) -> bool {
+    pub(super) fn is_valid_for(&self, address: IpAddr) -> bool {
         let certificate = EndEntityCert::try_from(&self.certificate);
-        certificate.is_ok_and(|own| own.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok())
+        certificate
+            .is_ok_and(|end_entity| end_entity.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok())
     }
 
     pub(super) fn read(directory: &SecretDirectory, node: NodeId, now_s: u64) -> Result<Credentials, SecretsError> {
-        let path = directory.existing(&certificate_file(node))?;
-        let authority = files::read(&directory.existing(AUTHORITY_FILE)?)?;
-        let key = files::read(&directory.existing(&key_file(node))?)?;
+        let path = directory.existing_path(&certificate_file(node))?;
+        let ca_pem = files::read(&directory.existing_path(CA_CERT_FILE)?)?;
+        let key = files::read(&directory.existing_path(&key_file(node))?)?;
         let certificate = files::read(&path)?;
-        Credentials::new(node, &authority, &certificate, &key, now_s)
+        Credentials::new(node, &ca_pem, &certificate, &key, now_s)
             .map_err(|fault| SecretsError::Certificate { path, fault })
     }
 }
 
-fn check(
-    authority: &CertificateDer<'static>,
+fn verify_certificate(
+    ca: &CertificateDer<'static>,
     certificate: &CertificateDer<'static>,
-    wanted: &str,
+    expected_name: &str,
     now_s: u64,
-) -> Result<(), CertificateFault> {
-    let own = EndEntityCert::try_from(certificate).map_err(|_| CertificateFault::NotPem)?;
-    if !own.valid_dns_names().any(|name| name == wanted) {
-        let found = own.valid_dns_names().next().unwrap_or("nobody").to_owned();
-        return Err(CertificateFault::NotForThisNode { found, wanted: wanted.to_owned() });
+) -> Result<(), CredentialsError> {
+    let end_entity = EndEntityCert::try_from(certificate).map_err(|_| CredentialsError::NotPem)?;
+    if !end_entity.valid_dns_names().any(|name| name == expected_name) {
+        let found = end_entity.valid_dns_names().next().unwrap_or("nobody").to_owned();
+        return Err(CredentialsError::NotForThisNode { found, wanted: expected_name.to_owned() });
     }
-    let anchors = [anchor_from_trusted_cert(authority).map_err(|_| CertificateFault::NoAuthority)?];
+    let anchors = [anchor_from_trusted_cert(ca).map_err(|_| CredentialsError::NoAuthority)?];
     let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
-    let path = own.verify_for_usage(algorithms, &anchors, &[], now, KeyUsage::client_auth(), None, None);
-    match path {
+    let result = end_entity.verify_for_usage(algorithms, &anchors, &[], now, KeyUsage::client_auth(), None, None);
+    match result {
         Ok(_) => Ok(()),
         Err(webpki::Error::CertExpired { not_after, .. }) => {
-            Err(CertificateFault::Expired { ago_s: now_s.saturating_sub(not_after.as_secs()) })
+            Err(CredentialsError::Expired { ago_s: now_s.saturating_sub(not_after.as_secs()) })
         }
-        Err(webpki::Error::CertNotValidYet { .. }) => Err(CertificateFault::NotYetValid),
-        Err(error) => Err(CertificateFault::NotSigned(error.to_string())),
+        Err(webpki::Error::CertNotValidYet { .. }) => Err(CredentialsError::NotYetValid),
+        Err(error) => Err(CredentialsError::NotSigned(error.to_string())),
     }
 }
 
 /// Returns the DNS name in a node's certificate.
 pub fn node_name(node: NodeId, cluster: &str) -> String {
-    format!("node-{node}.{cluster}.{SUFFIX}")
+    format!("node-{node}.{cluster}.{DNS_SUFFIX}")
 }
 
 /// Parses a name produced by [`node_name`] into the node ID and cluster name.
-pub fn node_of_name(name: &str) -> Option<(NodeId, &str)> {
-    let (node, cluster) = name.strip_suffix(SUFFIX)?.strip_suffix('.')?.split_once('.')?;
+pub fn parse_node_name(name: &str) -> Option<(NodeId, &str)> {
+    let (node, cluster) = name.strip_suffix(DNS_SUFFIX)?.strip_suffix('.')?.split_once('.')?;
     Some((node.strip_prefix("node-")?.parse().ok()?, cluster))
 }
 
-pub(super) fn authority_name(cluster: &str) -> String {
-    format!("{cluster}.{SUFFIX}")
+pub(super) fn ca_name(cluster: &str) -> String {
+    format!("{cluster}.{DNS_SUFFIX}")
 }
 
 /// Extracts the cluster name from a CA certificate.
-pub fn cluster_of_authority(authority: &CertificateDer<'_>) -> Option<String> {
-    let certificate = EndEntityCert::try_from(authority).ok()?;
-    let cluster = certificate.valid_dns_names().find_map(|name| name.strip_suffix(SUFFIX)?.strip_suffix('.'));
+pub fn cluster_name_from_ca(ca: &CertificateDer<'_>) -> Option<String> {
+    let certificate = EndEntityCert::try_from(ca).ok()?;
+    let cluster = certificate.valid_dns_names().find_map(|name| name.strip_suffix(DNS_SUFFIX)?.strip_suffix('.'));
     cluster.map(str::to_owned)
 }
 
-pub(super) fn authority_of_pem(text: &str) -> Result<CertificateDer<'static>, CertificateFault> {
-    CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| CertificateFault::NotPem)
+pub(super) fn parse_ca_pem(text: &str) -> Result<CertificateDer<'static>, CredentialsError> {
+    CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| CredentialsError::NotPem)
 }
 
 pub(super) fn certificate_file(node: NodeId) -> String {
@@ -178,11 +179,11 @@ pub(super) fn key_file(node: NodeId) -> String {
 /// # Errors
 /// Fails if the file is unreadable or contains no certificates.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, SecretsError> {
-    let file = std::fs::read(path).map_err(unusable(path))?;
-    let text = text_encoding::decode(&file).unwrap_or_default();
+    let bytes = std::fs::read(path).map_err(io_error(path))?;
+    let text = text_encoding::decode(&bytes).unwrap_or_default();
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(SecretsError::Certificate { path: path.to_owned(), fault: CertificateFault::NotPem }),
+        _ => Err(SecretsError::Certificate { path: path.to_owned(), fault: CredentialsError::NotPem }),
     }
 }

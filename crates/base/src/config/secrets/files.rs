@@ -16,7 +16,7 @@ const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
 /// Maximum number of bytes read from a secret file.
-const FILE_LIMIT: u64 = 64 << 10;
+const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// A secrets directory with mode 0700, whose files have mode 0600.
 #[derive(Debug)]
@@ -28,8 +28,8 @@ impl SecretDirectory {
     /// # Errors
     /// Fails if the directory is missing, inaccessible or too permissive.
     pub fn open(path: &Path) -> Result<Self, SecretsError> {
-        let metadata = fs::metadata(path).map_err(unusable(path))?;
-        refuse_if_others_may_use(path, &metadata, DIRECTORY_MODE)?;
+        let metadata = fs::metadata(path).map_err(io_error(path))?;
+        check_permissions(path, &metadata, DIRECTORY_MODE)?;
         Ok(SecretDirectory(path.to_owned()))
     }
 
@@ -39,7 +39,7 @@ impl SecretDirectory {
     /// # Errors
     /// Fails if the directory cannot be created or is too permissive.
     pub fn create(path: &Path) -> Result<Self, SecretsError> {
-        create_directory(path).map_err(unusable(path))?;
+        create_directory(path).map_err(io_error(path))?;
         SecretDirectory::open(path)
     }
 
@@ -57,8 +57,8 @@ impl SecretDirectory {
         let path = self.path("lock");
         let mut options = OpenOptions::new();
         let file = options.create(true).truncate(false).write(true).mode(FILE_MODE).open(&path);
-        let file = file.map_err(unusable(&path))?;
-        file.lock().map_err(unusable(&path))?;
+        let file = file.map_err(io_error(&path))?;
+        file.lock().map_err(io_error(&path))?;
         Ok(file)
     }
 
@@ -76,7 +76,7 @@ impl SecretDirectory {
     ///
     /// # Errors
     /// Returns [`SecretsError::Missing`] if the file does not exist.
-    pub fn existing(&self, name: &str) -> Result<PathBuf, SecretsError> {
+    pub fn existing_path(&self, name: &str) -> Result<PathBuf, SecretsError> {
         let path = self.path(name);
         if path.exists() { Ok(path) } else { Err(SecretsError::Missing { path }) }
     }
@@ -84,26 +84,26 @@ impl SecretDirectory {
     /// Replaces a file atomically and durably. After a crash, it has either the old or the complete new contents.
     pub fn write(&self, name: &str, text: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
-        let temporary = self.path(&format!("{name}.new"));
+        let temp_path = self.path(&format!("{name}.new"));
         let write = || {
-            if let Err(error) = fs::remove_file(&temporary)
+            if let Err(error) = fs::remove_file(&temp_path)
                 && error.kind() != ErrorKind::NotFound
             {
                 return Err(error);
             }
-            let mut file = OpenOptions::new().create_new(true).write(true).mode(FILE_MODE).open(&temporary)?;
+            let mut file = OpenOptions::new().create_new(true).write(true).mode(FILE_MODE).open(&temp_path)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            fs::rename(&temporary, &path)?;
+            fs::rename(&temp_path, &path)?;
             File::open(&self.0)?.sync_all()
         };
-        write().map_err(unusable(&path))
+        write().map_err(io_error(&path))
     }
 
     /// Renames a file durably, overwriting the destination if it exists.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), SecretsError> {
         let from = self.path(from);
-        fs::rename(&from, self.path(to)).map_err(unusable(&from))?;
+        fs::rename(&from, self.path(to)).map_err(io_error(&from))?;
         self.sync()
     }
 
@@ -111,14 +111,14 @@ impl SecretDirectory {
     pub fn remove(&self, name: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(unusable(&path)(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(&path)(error)),
             _ => self.sync(),
         }
     }
 
     /// Returns the sorted names of all files and subdirectories.
     pub fn names(&self) -> Result<Vec<String>, SecretsError> {
-        let entries = fs::read_dir(&self.0).map_err(unusable(&self.0))?;
+        let entries = fs::read_dir(&self.0).map_err(io_error(&self.0))?;
         let mut names: Vec<String> = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
         names.sort();
         Ok(names)
@@ -134,12 +134,12 @@ impl SecretDirectory {
         loop {
             let mut options = OpenOptions::new();
             let options = options.create(true).truncate(false).read(true).write(true).mode(FILE_MODE);
-            let file = options.open(&path).map_err(unusable(&path))?;
-            file.lock().map_err(unusable(&path))?;
-            let metadata = file.metadata().map_err(unusable(&path))?;
-            refuse_if_others_may_use(&path, &metadata, FILE_MODE)?;
-            let is_still_there = fs::metadata(&path).is_ok_and(|there| there.ino() == metadata.ino());
-            if is_still_there {
+            let file = options.open(&path).map_err(io_error(&path))?;
+            file.lock().map_err(io_error(&path))?;
+            let metadata = file.metadata().map_err(io_error(&path))?;
+            check_permissions(&path, &metadata, FILE_MODE)?;
+            let is_same_file = fs::metadata(&path).is_ok_and(|current| current.ino() == metadata.ino());
+            if is_same_file {
                 self.sync()?;
                 return Ok(file);
             }
@@ -147,19 +147,19 @@ impl SecretDirectory {
     }
 
     fn sync(&self) -> Result<(), SecretsError> {
-        File::open(&self.0).and_then(|directory| directory.sync_all()).map_err(unusable(&self.0))
+        File::open(&self.0).and_then(|directory| directory.sync_all()).map_err(io_error(&self.0))
     }
 }
 
-/// Reads a secret file with mode 0600, truncated to `FILE_LIMIT` bytes.
+/// Reads a secret file with mode 0600, truncated to `MAX_FILE_BYTES` bytes.
 ///
 /// # Errors
 /// Fails if the file is missing, inaccessible, too permissive or not text.
 pub fn read(path: &Path) -> Result<String, SecretsError> {
-    let file = File::open(path).map_err(unusable(path))?;
-    refuse_if_others_may_use(path, &file.metadata().map_err(unusable(path))?, FILE_MODE)?;
+    let file = File::open(path).map_err(io_error(path))?;
+    check_permissions(path, &file.metadata().map_err(io_error(path))?, FILE_MODE)?;
     let mut bytes = Vec::new();
-    file.take(FILE_LIMIT).read_to_end(&mut bytes).map_err(unusable(path))?;
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(io_error(path))?;
     text_encoding::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
 }
 
@@ -167,25 +167,25 @@ pub fn read(path: &Path) -> Result<String, SecretsError> {
 ///
 /// # Errors
 /// Fails if the system RNG is unavailable.
-pub fn random<const N: usize>() -> Result<[u8; N], SecretsError> {
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], SecretsError> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| SecretsError::NoRandomness)?;
     Ok(bytes)
 }
 
 /// Encodes `bytes` as lowercase hex.
-pub(super) fn hex(bytes: &[u8]) -> String {
+pub(super) fn encode_hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
 }
 
-pub(super) fn unusable(path: &Path) -> impl FnOnce(std::io::Error) -> SecretsError {
+pub(super) fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> SecretsError {
     let path = path.to_owned();
     |source| SecretsError::Unusable { path, source }
 }
 
 /// Rejects permission bits beyond `wanted`. Special bits are ignored: for example, a directory inherits the setgid bit,
 /// and `chmod 700` does not clear it.
-fn refuse_if_others_may_use(path: &Path, metadata: &fs::Metadata, wanted: u32) -> Result<(), SecretsError> {
+fn check_permissions(path: &Path, metadata: &fs::Metadata, wanted: u32) -> Result<(), SecretsError> {
     let mode = metadata.mode() & 0o777;
     if mode & !wanted == 0 { Ok(()) } else { Err(SecretsError::TooOpen { path: path.to_owned(), mode, wanted }) }
 }

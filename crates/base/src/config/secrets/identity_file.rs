@@ -14,13 +14,13 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::{SecretsError, random};
+use super::{SecretsError, random_bytes};
 use crate::id::{ClusterId, UserId};
 
 /// Length of a user's secret, in bytes.
 pub const SECRET_BYTES: usize = 64;
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 const SALT_BYTES: usize = 16;
 
 /// Argon2id cost: 64 MiB and three passes, the second recommended option in RFC 9106.
@@ -29,9 +29,9 @@ const PASSES: u32 = 3;
 const LANES: u32 = 1;
 
 /// Upper bounds on a file's Argon2id parameters, so that a tampered file cannot exhaust memory.
-const MOST_MEMORY_KIB: u32 = 1 << 20;
-const MOST_PASSES: u32 = 32;
-const MOST_LANES: u32 = 16;
+const MAX_MEMORY_KIB: u32 = 1 << 20;
+const MAX_PASSES: u32 = 32;
+const MAX_LANES: u32 = 16;
 
 /// A passphrase. Redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
@@ -41,18 +41,18 @@ impl Passphrase {
     /// Normalizes the passphrase like an RFC 8265 `OpaqueString`: applies NFC and maps non-ASCII spaces to U+0020.
     /// Keyboards and editors differ in how they encode both.
     fn normalized(&self) -> Zeroizing<String> {
-        let spaces = |letter: char| if letter.is_whitespace() && !letter.is_ascii() { ' ' } else { letter };
-        let text = Zeroizing::new(self.0.chars().map(spaces).collect::<String>());
+        let normalize_space = |ch: char| if ch.is_whitespace() && !ch.is_ascii() { ' ' } else { ch };
+        let text = Zeroizing::new(self.0.chars().map(normalize_space).collect::<String>());
         Zeroizing::new(ComposingNormalizerBorrowed::new_nfc().normalize(&text).into_owned())
     }
 
     /// Returns the passphrase encodings to try, most likely first. Earlier releases did not normalize the passphrase or
     /// strip the byte-order mark from a passphrase file.
-    fn forms(&self) -> Vec<Zeroizing<String>> {
-        let mut forms =
+    fn candidates(&self) -> Vec<Zeroizing<String>> {
+        let mut candidates =
             vec![self.normalized(), Zeroizing::new(self.0.clone()), Zeroizing::new(format!("\u{feff}{}", self.0))];
-        forms.dedup();
-        forms
+        candidates.dedup();
+        candidates
     }
 }
 
@@ -131,7 +131,7 @@ impl IdentityFile {
         passphrase: Option<&Passphrase>,
     ) -> Result<IdentityFile, SecretsError> {
         let mut file = IdentityFile {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             cluster,
             user,
             name: name.to_owned(),
@@ -141,7 +141,7 @@ impl IdentityFile {
         };
         match passphrase {
             None => file.secret = Some(BASE64_STANDARD.encode(secret)),
-            Some(passphrase) => file.locked = Some(file.lock(secret, passphrase)?),
+            Some(passphrase) => file.locked = Some(file.encrypt(secret, passphrase)?),
         }
         Ok(file)
     }
@@ -149,7 +149,7 @@ impl IdentityFile {
     /// Parses an identity file. Returns `None` if `text` is invalid.
     pub fn parse(text: &str) -> Option<IdentityFile> {
         let file: IdentityFile = toml::from_str(text).ok()?;
-        (file.format == FORMAT && file.secret.is_some() != file.locked.is_some()).then_some(file)
+        (file.format == FORMAT_VERSION && file.secret.is_some() != file.locked.is_some()).then_some(file)
     }
 
     pub fn text(&self) -> String {
@@ -157,61 +157,66 @@ impl IdentityFile {
     }
 
     /// Returns whether the secret is encrypted with a passphrase.
-    pub fn is_locked(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         self.locked.is_some()
     }
 
-    /// Returns the secret. Requires a passphrase if [`is_locked`](IdentityFile::is_locked) is true.
+    /// Returns the secret. Requires a passphrase if [`is_encrypted`](IdentityFile::is_encrypted) is true.
     ///
     /// # Errors
     /// Fails if the passphrase is missing or wrong, or if the file was modified.
     pub fn secret(&self, passphrase: Option<&Passphrase>) -> Result<Zeroizing<[u8; SECRET_BYTES]>, SecretsError> {
-        let wrong = || SecretsError::WrongPassphrase { name: self.name.clone() };
+        let wrong_passphrase = || SecretsError::WrongPassphrase { name: self.name.clone() };
         let bytes = match (&self.secret, &self.locked) {
-            (_, Some(locked)) => {
-                let needed = || SecretsError::NeedsPassphrase { name: self.name.clone() };
-                let forms = passphrase.ok_or_else(needed)?.forms();
-                Zeroizing::new(forms.iter().find_map(|form| self.unlock(locked, form)).ok_or_else(wrong)?)
+            (_, Some(encrypted)) => {
+                let missing_passphrase = || SecretsError::NeedsPassphrase { name: self.name.clone() };
+                let candidates = passphrase.ok_or_else(missing_passphrase)?.candidates();
+                Zeroizing::new(
+                    candidates
+                        .iter()
+                        .find_map(|candidate| self.decrypt(encrypted, candidate))
+                        .ok_or_else(wrong_passphrase)?,
+                )
             }
-            (Some(secret), None) => Zeroizing::new(BASE64_STANDARD.decode(secret).map_err(|_| wrong())?),
-            (None, None) => return Err(wrong()),
+            (Some(secret), None) => Zeroizing::new(BASE64_STANDARD.decode(secret).map_err(|_| wrong_passphrase())?),
+            (None, None) => return Err(wrong_passphrase()),
         };
-        Ok(Zeroizing::new(bytes.as_slice().try_into().map_err(|_| wrong())?))
+        Ok(Zeroizing::new(bytes.as_slice().try_into().map_err(|_| wrong_passphrase())?))
     }
 
-    fn lock(&self, secret: &[u8; SECRET_BYTES], passphrase: &Passphrase) -> Result<EncryptedSecret, SecretsError> {
-        let salt: [u8; SALT_BYTES] = random()?;
-        let locked = EncryptedSecret {
+    fn encrypt(&self, secret: &[u8; SECRET_BYTES], passphrase: &Passphrase) -> Result<EncryptedSecret, SecretsError> {
+        let salt: [u8; SALT_BYTES] = random_bytes()?;
+        let encrypted = EncryptedSecret {
             memory_kib: MEMORY_KIB,
             passes: PASSES,
             lanes: LANES,
             salt: BASE64_STANDARD.encode(salt),
             sealed: String::new(),
         };
-        let (key, nonce) = locked.key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
+        let (key, nonce) = encrypted.derive_key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
         let mut sealed = secret.to_vec();
-        key.seal_in_place_append_tag(nonce, Aad::from(self.associated()), &mut sealed)
+        key.seal_in_place_append_tag(nonce, Aad::from(self.associated_data()), &mut sealed)
             .expect("AES-GCM seals anything shorter than 64 GiB");
-        Ok(EncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..locked })
+        Ok(EncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..encrypted })
     }
 
-    fn unlock(&self, locked: &EncryptedSecret, passphrase: &str) -> Option<Vec<u8>> {
-        let (key, nonce) = locked.key(passphrase)?;
-        let mut sealed = BASE64_STANDARD.decode(&locked.sealed).ok()?;
-        let length = key.open_in_place(nonce, Aad::from(self.associated()), &mut sealed).ok()?.len();
+    fn decrypt(&self, encrypted: &EncryptedSecret, passphrase: &str) -> Option<Vec<u8>> {
+        let (key, nonce) = encrypted.derive_key(passphrase)?;
+        let mut sealed = BASE64_STANDARD.decode(&encrypted.sealed).ok()?;
+        let length = key.open_in_place(nonce, Aad::from(self.associated_data()), &mut sealed).ok()?.len();
         sealed.truncate(length);
         Some(sealed)
     }
 
-    fn associated(&self) -> Vec<u8> {
+    fn associated_data(&self) -> Vec<u8> {
         [&b"image-cloud identity v1"[..], &self.cluster.0, &self.user.0, self.name.as_bytes()].concat()
     }
 }
 
 impl EncryptedSecret {
     /// Derives the key and nonce. Returns `None` if the parameters are invalid or exceed the limits.
-    fn key(&self, passphrase: &str) -> Option<(LessSafeKey, Nonce)> {
-        if self.memory_kib > MOST_MEMORY_KIB || self.passes > MOST_PASSES || self.lanes > MOST_LANES {
+    fn derive_key(&self, passphrase: &str) -> Option<(LessSafeKey, Nonce)> {
+        if self.memory_kib > MAX_MEMORY_KIB || self.passes > MAX_PASSES || self.lanes > MAX_LANES {
             return None;
         }
         let salt = BASE64_STANDARD.decode(&self.salt).ok()?;
@@ -231,60 +236,64 @@ mod tests {
 
     const SECRET: [u8; SECRET_BYTES] = [9; SECRET_BYTES];
 
-    fn file(passphrase: Option<&str>) -> IdentityFile {
+    fn identity_file(passphrase: Option<&str>) -> IdentityFile {
         let passphrase = passphrase.map(|text| Passphrase(text.to_owned()));
         IdentityFile::new(ClusterId([1; 32]), UserId([2; 32]), "alice", &SECRET, passphrase.as_ref()).unwrap()
     }
 
     #[test]
-    fn keys_round_trip_through_their_text_and_are_not_printed() {
-        let back = IdentityFile::parse(&file(None).text()).unwrap();
-        assert_eq!(*back.secret(None).unwrap(), SECRET);
+    fn identity_file_round_trips_and_redacts_secret() {
+        let parsed = IdentityFile::parse(&identity_file(None).text()).unwrap();
+        assert_eq!(*parsed.secret(None).unwrap(), SECRET);
         let nodes = vec!["https://192.168.1.10:8001".to_owned()];
-        let joined = JoinedCluster::new(back.cluster, nodes, &[CertificateDer::from(vec![7; 400])]);
+        let joined = JoinedCluster::new(parsed.cluster, nodes, &[CertificateDer::from(vec![7; 400])]);
         for passphrase in [None, Some("correct horse")] {
-            let copy = IdentityFile { joined: Some(joined.clone()), ..file(passphrase) };
-            assert_eq!(IdentityFile::parse(&copy.text()).unwrap().joined, copy.joined);
+            let exported = IdentityFile { joined: Some(joined.clone()), ..identity_file(passphrase) };
+            assert_eq!(IdentityFile::parse(&exported.text()).unwrap().joined, exported.joined);
         }
-        assert_eq!(format!("{back:?}"), "IdentityFile(alice)");
-        for wrong in ["", "format = 1", &file(None).text().replace("format = 1", "format = 2")] {
-            assert!(IdentityFile::parse(wrong).is_none(), "{wrong}");
+        assert_eq!(format!("{parsed:?}"), "IdentityFile(alice)");
+        for invalid in ["", "format = 1", &identity_file(None).text().replace("format = 1", "format = 2")] {
+            assert!(IdentityFile::parse(invalid).is_none(), "{invalid}");
         }
     }
 
     /// Keyboards encode accents and spaces differently. Earlier releases used the passphrase without normalization, and
     /// those files must still decrypt.
     #[test]
-    fn a_passphrase_works_however_its_accents_and_spaces_are_encoded() {
+    fn passphrase_is_unicode_normalized() {
         let (composed, decomposed) = ("Cr\u{e8}me br\u{fb}l\u{e9}e", "Cre\u{300}me\u{a0}bru\u{302}le\u{301}e");
-        let opens = |file: &IdentityFile, text: &str| file.secret(Some(&Passphrase(text.into()))).is_ok();
-        let new = file(Some(decomposed));
-        assert!(opens(&new, composed) && opens(&new, decomposed) && !opens(&new, "Creme brulee"));
-        for before in [decomposed, "\u{feff}Cre\u{300}me\u{a0}bru\u{302}le\u{301}e"] {
-            let mut old = file(Some("another"));
-            let mut locked = old.locked.take().unwrap();
-            let (key, nonce) = locked.key(before).unwrap();
+        let can_decrypt = |file: &IdentityFile, text: &str| file.secret(Some(&Passphrase(text.into()))).is_ok();
+        let current = identity_file(Some(decomposed));
+        assert!(
+            can_decrypt(&current, composed)
+                && can_decrypt(&current, decomposed)
+                && !can_decrypt(&current, "Creme brulee")
+        );
+        for legacy_form in [decomposed, "\u{feff}Cre\u{300}me\u{a0}bru\u{302}le\u{301}e"] {
+            let mut legacy = identity_file(Some("another"));
+            let mut encrypted = legacy.locked.take().unwrap();
+            let (key, nonce) = encrypted.derive_key(legacy_form).unwrap();
             let mut sealed = SECRET.to_vec();
-            key.seal_in_place_append_tag(nonce, Aad::from(old.associated()), &mut sealed).unwrap();
-            locked.sealed = BASE64_STANDARD.encode(sealed);
-            old.locked = Some(locked);
-            assert!(opens(&old, decomposed) && !opens(&old, "another"), "{before:?}");
+            key.seal_in_place_append_tag(nonce, Aad::from(legacy.associated_data()), &mut sealed).unwrap();
+            encrypted.sealed = BASE64_STANDARD.encode(sealed);
+            legacy.locked = Some(encrypted);
+            assert!(can_decrypt(&legacy, decomposed) && !can_decrypt(&legacy, "another"), "{legacy_form:?}");
         }
     }
 
     #[test]
-    fn encrypted_keys_need_the_right_passphrase_and_an_unaltered_file() {
-        let locked = IdentityFile::parse(&file(Some("correct horse")).text()).unwrap();
-        let right = Passphrase("correct horse".into());
-        assert!(locked.is_locked() && !locked.text().contains(&BASE64_STANDARD.encode(SECRET)));
-        assert_eq!(*locked.secret(Some(&right)).unwrap(), SECRET);
-        assert!(matches!(locked.secret(None), Err(SecretsError::NeedsPassphrase { .. })));
+    fn decryption_rejects_wrong_passphrase_and_tampering() {
+        let encrypted = IdentityFile::parse(&identity_file(Some("correct horse")).text()).unwrap();
+        let correct = Passphrase("correct horse".into());
+        assert!(encrypted.is_encrypted() && !encrypted.text().contains(&BASE64_STANDARD.encode(SECRET)));
+        assert_eq!(*encrypted.secret(Some(&correct)).unwrap(), SECRET);
+        assert!(matches!(encrypted.secret(None), Err(SecretsError::NeedsPassphrase { .. })));
         let wrong = Passphrase("correct hors".into());
-        assert!(matches!(locked.secret(Some(&wrong)), Err(SecretsError::WrongPassphrase { .. })));
-        let renamed = IdentityFile { name: "mallory".into(), ..locked.clone() };
-        assert!(matches!(renamed.secret(Some(&right)), Err(SecretsError::WrongPassphrase { .. })));
-        let mut greedy = locked;
-        greedy.locked.as_mut().unwrap().memory_kib = u32::MAX;
-        assert!(matches!(greedy.secret(Some(&right)), Err(SecretsError::WrongPassphrase { .. })));
+        assert!(matches!(encrypted.secret(Some(&wrong)), Err(SecretsError::WrongPassphrase { .. })));
+        let renamed = IdentityFile { name: "mallory".into(), ..encrypted.clone() };
+        assert!(matches!(renamed.secret(Some(&correct)), Err(SecretsError::WrongPassphrase { .. })));
+        let mut oversized = encrypted;
+        oversized.locked.as_mut().unwrap().memory_kib = u32::MAX;
+        assert!(matches!(oversized.secret(Some(&correct)), Err(SecretsError::WrongPassphrase { .. })));
     }
 }

@@ -20,9 +20,9 @@ use crate::time::unix_millis;
 /// Name of the file that records old and retired keys.
 pub const OLD_KEYS_FILE: &str = "old-keys.toml";
 
-const VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// Maximum number of recorded keys. Keeps the file within the size limit for secret files.
-const MOST_KEYS: usize = 256;
+const MAX_KEYS: usize = 256;
 
 /// A cluster's current, old and retired keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub enum KeyState {
 
 /// The outcome of [`retire`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Retirement {
+pub enum RetireOutcome {
     /// The key was retired and moved to this file.
     Done(PathBuf),
     /// The key was already retired.
@@ -70,7 +70,7 @@ pub enum Retirement {
 /// Fails if a file is missing, too permissive or corrupt, or if the current key has been retired.
 pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeys, SecretsError> {
     let current = read_cluster_key(path)?;
-    let Record { keys, .. } = Record::read(&path.with_file_name(OLD_KEYS_FILE))?;
+    let KeyRingFile { keys, .. } = KeyRingFile::read(&path.with_file_name(OLD_KEYS_FILE))?;
     let retired: BTreeSet<KeyId> = keys.iter().filter(|key| key.retired_ms.is_some()).map(|key| key.id).collect();
     if retired.contains(&current.id()) {
         return Err(SecretsError::CurrentRetired { path: path.to_owned(), id: current.id() });
@@ -87,23 +87,23 @@ pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeys, SecretsError> {
 pub fn rotate(directory: &Path) -> Result<KeyId, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
     let _lock = directory.lock()?;
-    let path = directory.existing(CLUSTER_KEY_FILE)?;
-    let before = read_cluster_key(&path)?;
-    let mut record = Record::read(&directory.path(OLD_KEYS_FILE))?;
+    let path = directory.existing_path(CLUSTER_KEY_FILE)?;
+    let previous_key = read_cluster_key(&path)?;
+    let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
     // Drop IDs left by an interrupted rotation, whose key was never written to `cluster.key`.
-    record.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == before.id());
-    let entry = record.entry(before.id(), made_ms(&path)?);
+    ring.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == previous_key.id());
+    let entry = ring.entry(previous_key.id(), modified_ms(&path)?);
     if entry.retired_ms.is_none() {
-        entry.secret = Some(Secret(before));
+        entry.secret = Some(HexSecret(previous_key));
     }
-    let new = KeyBytes(files::random()?);
-    record.entry(new.id(), unix_millis());
-    if record.keys.len() > MOST_KEYS {
-        return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MOST_KEYS });
+    let new_key = KeyBytes(files::random_bytes()?);
+    ring.entry(new_key.id(), unix_millis());
+    if ring.keys.len() > MAX_KEYS {
+        return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
     }
-    record.write(&directory)?;
-    directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&new.0))?;
-    Ok(new.id())
+    ring.write(&directory)?;
+    directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&new_key.0))?;
+    Ok(new_key.id())
 }
 
 /// Returns the contents of both key files if the peer's current key is old or retired on this node, and `None`
@@ -111,11 +111,11 @@ pub fn rotate(directory: &Path) -> Result<KeyId, SecretsError> {
 ///
 /// # Errors
 /// Fails if a file is too permissive, corrupt or inaccessible.
-pub fn newer_than(directory: &Path, theirs: KeyId) -> Result<Option<(String, String)>, SecretsError> {
+pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(String, String)>, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
     let keys = read_cluster_keys(&path)?;
-    let is_old = keys.old.iter().any(|key| key.id() == theirs) || keys.retired.contains(&theirs);
-    if !is_old || keys.current.id() == theirs {
+    let is_old = keys.old.iter().any(|key| key.id() == peer_key_id) || keys.retired.contains(&peer_key_id);
+    if !is_old || keys.current.id() == peer_key_id {
         return Ok(None);
     }
     Ok(Some((files::read(&path)?, files::read(&directory.join(OLD_KEYS_FILE))?)))
@@ -125,42 +125,42 @@ pub fn newer_than(directory: &Path, theirs: KeyId) -> Result<Option<(String, Str
 ///
 /// # Errors
 /// Fails if the files are malformed or do not include this node's current key, or on an I/O error.
-pub fn adopt(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
+pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
     let directory = SecretDirectory::open(directory)?;
     let _lock = directory.lock()?;
-    let before = read_cluster_key(&path)?.id();
+    let previous_id = read_cluster_key(&path)?.id();
     let damaged = || SecretsError::Damaged { path: path.clone() };
-    let new = KeyBytes(cluster_key::parse(current).ok_or_else(damaged)?);
-    let record = toml::from_str::<Record>(old).ok().filter(Record::is_sound).ok_or_else(damaged)?;
-    if !record.keys.iter().any(|key| key.id == before && (key.secret.is_some() || key.retired_ms.is_some())) {
+    let new_key = KeyBytes(cluster_key::parse(current).ok_or_else(damaged)?);
+    let ring = toml::from_str::<KeyRingFile>(old).ok().filter(KeyRingFile::is_valid).ok_or_else(damaged)?;
+    if !ring.keys.iter().any(|key| key.id == previous_id && (key.secret.is_some() || key.retired_ms.is_some())) {
         return Err(damaged());
     }
-    record.write(&directory)?;
-    directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&new.0))?;
-    Ok(new.id())
+    ring.write(&directory)?;
+    directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&new_key.0))?;
+    Ok(new_key.id())
 }
 
 /// Retires an old key, keeping only its ID in the key ring.
 ///
 /// # Errors
 /// Fails if the key is current or unknown, or if a file is too permissive, corrupt or inaccessible.
-pub fn retire(directory: &Path, id: KeyId) -> Result<Retirement, SecretsError> {
+pub fn retire(directory: &Path, id: KeyId) -> Result<RetireOutcome, SecretsError> {
     let path = directory;
     let directory = SecretDirectory::open(path)?;
     let _lock = directory.lock()?;
-    if read_cluster_key(&directory.existing(CLUSTER_KEY_FILE)?)?.id() == id {
+    if read_cluster_key(&directory.existing_path(CLUSTER_KEY_FILE)?)?.id() == id {
         return Err(SecretsError::IsCurrent { id });
     }
-    let mut record = Record::read(&directory.path(OLD_KEYS_FILE))?;
-    let key = record.keys.iter_mut().find(|key| key.id == id && (key.secret.is_some() || key.retired_ms.is_some()));
+    let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
+    let key = ring.keys.iter_mut().find(|key| key.id == id && (key.secret.is_some() || key.retired_ms.is_some()));
     let key = key.ok_or_else(|| SecretsError::NoSuchKey { path: path.to_owned(), id })?;
-    let Some(secret) = key.secret.take() else { return Ok(Retirement::Before) };
+    let Some(secret) = key.secret.take() else { return Ok(RetireOutcome::Before) };
     key.retired_ms = Some(unix_millis());
     let name = format!("retired-{id}.key");
     directory.write(&name, &cluster_key::render(&secret.0.0))?;
-    record.write(&directory)?;
-    Ok(Retirement::Done(directory.path(&name)))
+    ring.write(&directory)?;
+    Ok(RetireOutcome::Done(directory.path(&name)))
 }
 
 /// Lists key metadata: the current key first, then the others from newest to oldest.
@@ -169,97 +169,100 @@ pub fn retire(directory: &Path, id: KeyId) -> Result<Retirement, SecretsError> {
 /// Fails if there is no cluster key, or if a file is too permissive, corrupt or inaccessible.
 pub fn list(directory: &Path) -> Result<Vec<KeyRecord>, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
-    let path = directory.existing(CLUSTER_KEY_FILE)?;
+    let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let current = read_cluster_key(&path)?.id();
-    let mut record = Record::read(&directory.path(OLD_KEYS_FILE))?;
-    record.entry(current, made_ms(&path)?);
-    let state = |key: &Key| match (key.retired_ms, &key.secret) {
-        (Some(at), _) => Some(KeyState::Retired(at)),
+    let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
+    ring.entry(current, modified_ms(&path)?);
+    let key_state = |key: &KeyEntry| match (key.retired_ms, &key.secret) {
+        (Some(retired_ms), _) => Some(KeyState::Retired(retired_ms)),
         _ if key.id == current => Some(KeyState::Current),
         (None, secret) => secret.is_some().then_some(KeyState::Old),
     };
-    let known = record.keys.iter().filter_map(|key| Some((key, state(key)?)));
-    let mut known: Vec<_> = known.map(|(key, state)| KeyRecord { id: key.id, state, made_ms: key.made_ms }).collect();
-    known.sort_by_key(|key| (key.state != KeyState::Current, std::cmp::Reverse(key.made_ms), key.id));
-    Ok(known)
+    let records = ring.keys.iter().filter_map(|key| Some((key, key_state(key)?)));
+    let mut records: Vec<_> =
+        records.map(|(key, state)| KeyRecord { id: key.id, state, made_ms: key.made_ms }).collect();
+    records.sort_by_key(|key| (key.state != KeyState::Current, std::cmp::Reverse(key.made_ms), key.id));
+    Ok(records)
 }
 
 /// Returns the key file's modification time, which is the only timestamp for a key that predates `old-keys.toml`.
-fn made_ms(path: &Path) -> Result<u64, SecretsError> {
-    let metadata = fs::metadata(path).map_err(files::unusable(path))?;
+fn modified_ms(path: &Path) -> Result<u64, SecretsError> {
+    let metadata = fs::metadata(path).map_err(files::io_error(path))?;
     Ok(u64::try_from(metadata.mtime()).unwrap_or(0).saturating_mul(1000))
 }
 
 /// The contents of `old-keys.toml`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Record {
+#[serde(rename = "Record")]
+struct KeyRingFile {
     version: u32,
     #[serde(default, rename = "key", skip_serializing_if = "Vec::is_empty")]
-    keys: Vec<Key>,
+    keys: Vec<KeyEntry>,
 }
 
 /// An entry in `old-keys.toml`. An old key has a secret, a retired key has a retirement time, and the current key has
 /// neither.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Key {
+#[serde(rename = "Key")]
+struct KeyEntry {
     id: KeyId,
     made_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retired_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    secret: Option<Secret>,
+    secret: Option<HexSecret>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-struct Secret(KeyBytes);
+struct HexSecret(KeyBytes);
 
-impl TryFrom<String> for Secret {
+impl TryFrom<String> for HexSecret {
     type Error = &'static str;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
-        cluster_key::from_hex(&digits).map(|key| Secret(KeyBytes(key))).ok_or("not 64 hexadecimal digits")
+        cluster_key::from_hex(&digits).map(|key| HexSecret(KeyBytes(key))).ok_or("not 64 hexadecimal digits")
     }
 }
 
-impl From<Secret> for String {
-    fn from(secret: Secret) -> String {
-        files::hex(&secret.0.0)
+impl From<HexSecret> for String {
+    fn from(secret: HexSecret) -> String {
+        files::encode_hex(&secret.0.0)
     }
 }
 
-impl Record {
+impl KeyRingFile {
     /// Reads the file, treating a missing file as empty. Parser errors are discarded because they may quote a line that
     /// contains a secret.
-    fn read(path: &Path) -> Result<Record, SecretsError> {
+    fn read(path: &Path) -> Result<KeyRingFile, SecretsError> {
         if !path.exists() {
-            return Ok(Record { version: VERSION, keys: Vec::new() });
+            return Ok(KeyRingFile { version: FORMAT_VERSION, keys: Vec::new() });
         }
-        let record = toml::from_str::<Record>(&files::read(path)?).ok();
-        record.filter(Record::is_sound).ok_or_else(|| SecretsError::DamagedRing { path: path.to_owned() })
+        let ring = toml::from_str::<KeyRingFile>(&files::read(path)?).ok();
+        ring.filter(KeyRingFile::is_valid).ok_or_else(|| SecretsError::DamagedRing { path: path.to_owned() })
     }
 
-    fn is_sound(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let ids: BTreeSet<KeyId> = self.keys.iter().map(|key| key.id).collect();
-        let is_sound = |key: &Key| {
-            let is_its_own = key.secret.as_ref().is_none_or(|secret| secret.0.id() == key.id);
-            is_its_own && !(key.secret.is_some() && key.retired_ms.is_some())
+        let is_valid_entry = |key: &KeyEntry| {
+            let id_matches = key.secret.as_ref().is_none_or(|secret| secret.0.id() == key.id);
+            id_matches && !(key.secret.is_some() && key.retired_ms.is_some())
         };
-        self.version == VERSION
-            && self.keys.len() <= MOST_KEYS
+        self.version == FORMAT_VERSION
+            && self.keys.len() <= MAX_KEYS
             && ids.len() == self.keys.len()
-            && self.keys.iter().all(is_sound)
+            && self.keys.iter().all(is_valid_entry)
     }
 
     /// Returns the entry for `id`, inserting it if absent.
-    fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut Key {
-        let at = self.keys.iter().position(|key| key.id == id).unwrap_or_else(|| {
-            self.keys.push(Key { id, made_ms, retired_ms: None, secret: None });
+    fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut KeyEntry {
+        let index = self.keys.iter().position(|key| key.id == id).unwrap_or_else(|| {
+            self.keys.push(KeyEntry { id, made_ms, retired_ms: None, secret: None });
             self.keys.len() - 1
         });
-        &mut self.keys[at]
+        &mut self.keys[index]
     }
 
     fn write(&self, directory: &SecretDirectory) -> Result<(), SecretsError> {
@@ -275,42 +278,45 @@ mod tests {
     use super::*;
 
     /// Creates a secrets directory with an initial key.
-    fn cluster() -> (tempfile::TempDir, PathBuf, KeyBytes) {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("cluster");
+    fn create_cluster() -> (tempfile::TempDir, PathBuf, KeyBytes) {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("cluster");
         let directory = SecretDirectory::create(&path).unwrap();
-        directory.write(CLUSTER_KEY_FILE, &cluster_key::fresh().unwrap()).unwrap();
+        directory.write(CLUSTER_KEY_FILE, &cluster_key::generate().unwrap()).unwrap();
         let key = cluster_key::read(&directory).unwrap();
-        (home, path, key)
+        (temp_dir, path, key)
     }
 
-    fn keys(directory: &Path) -> ClusterKeys {
+    fn read_keys(directory: &Path) -> ClusterKeys {
         read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap()
     }
 
     #[test]
-    fn a_rotation_keeps_the_old_key_and_a_retirement_removes_it() {
-        let (_home, directory, first) = cluster();
-        assert_eq!(keys(&directory), ClusterKeys { current: first.clone(), old: vec![], retired: BTreeSet::new() });
+    fn rotate_keeps_old_key_and_retire_removes_it() {
+        let (_temp_dir, directory, first) = create_cluster();
+        assert_eq!(
+            read_keys(&directory),
+            ClusterKeys { current: first.clone(), old: vec![], retired: BTreeSet::new() }
+        );
         let second = rotate(&directory).unwrap();
         let third = rotate(&directory).unwrap();
-        let after = keys(&directory);
-        assert_eq!(after.current.id(), third);
-        assert_eq!(after.old.iter().map(KeyBytes::id).collect::<Vec<_>>(), [first.id(), second]);
-        assert!(after.old.contains(&first));
+        let loaded = read_keys(&directory);
+        assert_eq!(loaded.current.id(), third);
+        assert_eq!(loaded.old.iter().map(KeyBytes::id).collect::<Vec<_>>(), [first.id(), second]);
+        assert!(loaded.old.contains(&first));
 
         assert!(matches!(retire(&directory, third), Err(SecretsError::IsCurrent { .. })));
         assert!(matches!(retire(&directory, KeyId([1; 8])), Err(SecretsError::NoSuchKey { .. })));
-        let Retirement::Done(kept) = retire(&directory, first.id()).unwrap() else {
+        let RetireOutcome::Done(retired_path) = retire(&directory, first.id()).unwrap() else {
             panic!("the key was not retired yet")
         };
-        assert_eq!(read_cluster_key(&kept).unwrap(), first, "a mistaken retirement can be undone");
-        assert_eq!(retire(&directory, first.id()).unwrap(), Retirement::Before);
-        let after = keys(&directory);
-        assert_eq!((after.old.len(), after.retired), (1, [first.id()].into()));
-        let record = fs::read_to_string(directory.join(OLD_KEYS_FILE)).unwrap();
+        assert_eq!(read_cluster_key(&retired_path).unwrap(), first, "a mistaken retirement can be undone");
+        assert_eq!(retire(&directory, first.id()).unwrap(), RetireOutcome::Before);
+        let loaded = read_keys(&directory);
+        assert_eq!((loaded.old.len(), loaded.retired), (1, [first.id()].into()));
+        let contents = fs::read_to_string(directory.join(OLD_KEYS_FILE)).unwrap();
         assert!(
-            !record.contains(&files::hex(&first.0)),
+            !contents.contains(&files::encode_hex(&first.0)),
             "nodes get a copy of this file, so it must not have the secret"
         );
 
@@ -324,55 +330,58 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_key_is_refused_as_the_current_one() {
-        let (_home, directory, first) = cluster();
+    fn retired_key_is_rejected_as_current() {
+        let (_temp_dir, directory, first) = create_cluster();
         rotate(&directory).unwrap();
         retire(&directory, first.id()).unwrap();
         fs::write(directory.join(CLUSTER_KEY_FILE), cluster_key::render(&first.0)).unwrap();
         let error = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap_err();
         assert!(matches!(error, SecretsError::CurrentRetired { id, .. } if id == first.id()), "{error}");
-        let new = rotate(&directory).unwrap();
-        let after = keys(&directory);
-        assert_eq!((after.current.id(), after.retired.contains(&first.id())), (new, true));
-        assert!(!after.old.contains(&first));
+        let new_id = rotate(&directory).unwrap();
+        let loaded = read_keys(&directory);
+        assert_eq!((loaded.current.id(), loaded.retired.contains(&first.id())), (new_id, true));
+        assert!(!loaded.old.contains(&first));
     }
 
     /// Rotation writes `old-keys.toml` first, so no key is lost if it is interrupted before writing `cluster.key`.
     #[test]
-    fn an_interrupted_rotation_loses_no_key() {
-        let (_home, directory, first) = cluster();
-        let before = fs::read_to_string(directory.join(CLUSTER_KEY_FILE)).unwrap();
+    fn interrupted_rotation_preserves_keys() {
+        let (_temp_dir, directory, first) = create_cluster();
+        let original = fs::read_to_string(directory.join(CLUSTER_KEY_FILE)).unwrap();
         rotate(&directory).unwrap();
-        fs::write(directory.join(CLUSTER_KEY_FILE), before).unwrap();
-        assert_eq!(keys(&directory), ClusterKeys { current: first.clone(), old: vec![], retired: BTreeSet::new() });
+        fs::write(directory.join(CLUSTER_KEY_FILE), original).unwrap();
+        assert_eq!(
+            read_keys(&directory),
+            ClusterKeys { current: first.clone(), old: vec![], retired: BTreeSet::new() }
+        );
         assert_eq!(list(&directory).unwrap().len(), 1);
-        let new = rotate(&directory).unwrap();
-        assert_eq!((keys(&directory).current.id(), keys(&directory).old), (new, vec![first]));
+        let new_id = rotate(&directory).unwrap();
+        assert_eq!((read_keys(&directory).current.id(), read_keys(&directory).old), (new_id, vec![first]));
         assert_eq!(list(&directory).unwrap().len(), 2);
     }
 
     #[test]
-    fn a_damaged_or_readable_file_is_refused_without_its_secrets_in_the_error() {
-        let (_home, directory, first) = cluster();
+    fn corrupt_or_permissive_file_is_rejected_without_leaking_secrets() {
+        let (_temp_dir, directory, first) = create_cluster();
         rotate(&directory).unwrap();
         let path = directory.join(OLD_KEYS_FILE);
-        let good = fs::read_to_string(&path).unwrap();
-        let digits = files::hex(&first.0);
-        for bad in [
-            good.replace("version = 1", "version = 2"),
-            good.replace(&digits, &digits[1..]),
-            good.replace(&digits, &files::hex(&[7; 32])),
-            good.replace("made_ms", "mode_ms"),
-            format!("{good}\n[[key]]\nid = \"{}\"\nmade_ms = 1\n", first.id()),
+        let valid = fs::read_to_string(&path).unwrap();
+        let digits = files::encode_hex(&first.0);
+        for corrupt in [
+            valid.replace("version = 1", "version = 2"),
+            valid.replace(&digits, &digits[1..]),
+            valid.replace(&digits, &files::encode_hex(&[7; 32])),
+            valid.replace("made_ms", "mode_ms"),
+            format!("{valid}\n[[key]]\nid = \"{}\"\nmade_ms = 1\n", first.id()),
             String::new(),
         ] {
-            fs::write(&path, bad).unwrap();
+            fs::write(&path, corrupt).unwrap();
             for error in [rotate(&directory).unwrap_err(), list(&directory).unwrap_err()] {
                 assert!(matches!(error, SecretsError::DamagedRing { .. }), "{error}");
                 assert!(!error.to_string().contains(&digits[1..]));
             }
         }
-        fs::write(&path, good).unwrap();
+        fs::write(&path, valid).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(matches!(list(&directory), Err(SecretsError::TooOpen { .. })));
     }

@@ -11,8 +11,8 @@
 //!
 //! User keys ([`IdentityFile`]) are stored separately, with the same permissions.
 //!
-//! In a single-machine cluster, [`of_one_machine`] creates any missing files. In a multi-machine cluster,
-//! [`bundles::make`] generates them and [`of_bundle`] only reads them.
+//! In a single-machine cluster, [`load_or_create`] creates any missing files. In a multi-machine cluster,
+//! [`bundles::generate`] generates them and [`load_bundle`] only reads them.
 
 mod admin_token;
 pub mod bundles;
@@ -29,22 +29,22 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 pub use admin_token::{ADMIN_TOKEN_FILE, AdminToken};
-pub use certificate_authority::{Authority, NODE_YEARS, Validity};
+pub use certificate_authority::{CertificateAuthority, NODE_VALIDITY_YEARS, Validity};
 pub use cluster_key::{CLUSTER_KEY_FILE, KeyBytes, read_cluster_key};
 pub use credentials::{
-    CertificateFault, Credentials, cluster_of_authority, node_name, node_of_name, read_certificates,
+    Credentials, CredentialsError, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
 };
-pub use files::{SecretDirectory, random, read as read_secret};
+pub use files::{SecretDirectory, random_bytes, read as read_secret};
 pub use identity_file::{IdentityFile, JoinedCluster, Passphrase, SECRET_BYTES};
 pub use key_ring::{ClusterKeys, OLD_KEYS_FILE, read_cluster_keys};
 
-use crate::config::text_encoding::NotText;
+use crate::config::text_encoding::EncodingError;
 use crate::id::{KeyId, NodeId};
 use crate::protocol::address::Address;
 use crate::time::unix_millis;
 
 /// Disables core dumps, because process memory contains keys. Logs a warning on failure.
-pub fn leave_no_core_dump() {
+pub fn disable_core_dumps() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     if setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).is_err() {
         log::warn!("the system does not let core dumps be turned off: a crash could write keys to the disk");
@@ -52,8 +52,8 @@ pub fn leave_no_core_dump() {
 }
 
 /// File name of the cluster CA certificate.
-pub const AUTHORITY_FILE: &str = "ca.pem";
-const AUTHORITY_KEY_FILE: &str = "ca.key";
+pub const CA_CERT_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca.key";
 
 /// An error loading or updating secrets. Messages never contain secret material.
 #[derive(Debug, Error)]
@@ -63,7 +63,7 @@ pub enum SecretsError {
     #[error("{path} has mode {mode:04o}, which lets others in: run chmod {wanted:o} {path}")]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
     #[error("{path} cannot be read: {source}, or restore it from a copy")]
-    NotText { path: PathBuf, source: NotText },
+    NotText { path: PathBuf, source: EncodingError },
     #[error(
         "{path} is not a cluster key of version 1; restore it from a copy, or name another file with --cluster-key"
     )]
@@ -95,7 +95,7 @@ pub enum SecretsError {
     #[error("{path} is not an admin token, which is one line of 64 hexadecimal digits; restore it from a copy")]
     NotAToken { path: PathBuf },
     #[error("{path} cannot be used: {fault}")]
-    Certificate { path: PathBuf, fault: CertificateFault },
+    Certificate { path: PathBuf, fault: CredentialsError },
     #[error(
         "there is no {path}: copy the whole directory node-N that `cloud-node init` made for this node, and name it with --secrets"
     )]
@@ -145,33 +145,37 @@ pub struct NodeSecrets {
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
-pub fn of_one_machine(directory: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
-    of_machine_at(directory, node, &[])
+pub fn load_or_create(directory: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
+    load_or_create_with_addresses(directory, node, &[])
 }
 
-/// Like [`of_one_machine`], but the certificate also covers `addresses`. If the machine's addresses have changed, the
+/// Like [`load_or_create`], but the certificate also covers `addresses`. If the machine's addresses have changed, the
 /// same CA reissues the certificate.
 ///
 /// # Errors
-/// Same as [`of_one_machine`].
-pub fn of_machine_at(directory: &Path, node: NodeId, addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
+/// Same as [`load_or_create`].
+pub fn load_or_create_with_addresses(
+    directory: &Path,
+    node: NodeId,
+    addresses: &[IpAddr],
+) -> Result<NodeSecrets, SecretsError> {
     let directory = SecretDirectory::create(directory)?;
     let _lock = directory.lock()?;
     if !directory.has(CLUSTER_KEY_FILE) {
-        directory.write(CLUSTER_KEY_FILE, &cluster_key::fresh()?)?;
+        directory.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
     }
     if !directory.has(ADMIN_TOKEN_FILE) {
-        directory.write(ADMIN_TOKEN_FILE, &AdminToken::fresh()?.line())?;
+        directory.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
     }
     // The CA key is written before the CA certificate. If no certificate exists, the first start was interrupted
     // between the two writes. No node trusts that CA yet, so it is safe to replace.
     if !directory.names()?.iter().any(|name| name.ends_with(".pem")) {
-        Authority::fresh(Validity::of_authority(now_s()))?.store(&directory)?;
+        CertificateAuthority::generate(Validity::for_ca(now_s()))?.store(&directory)?;
     }
     if needs_certificate(&directory, node, addresses) {
         let hosts: Vec<Address> = addresses.iter().map(|address| SocketAddr::new(*address, 0).into()).collect();
-        let issued = Authority::load(&directory)?.issue(node, &hosts, Validity::of_node(now_s()))?;
-        issued.store(&directory, node)?;
+        let certificate = CertificateAuthority::load(&directory)?.issue(node, &hosts, Validity::for_node(now_s()))?;
+        certificate.store(&directory, node)?;
     }
     load(&directory, node)
 }
@@ -181,36 +185,36 @@ pub fn of_machine_at(directory: &Path, node: NodeId, addresses: &[IpAddr]) -> Re
 ///
 /// # Errors
 /// Fails if the cluster does not exist, or if a directory or file is too permissive, corrupt or inaccessible.
-pub fn of_cluster_here(cluster: &Path, own: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
-    if !cluster.join(AUTHORITY_KEY_FILE).exists() && !own.join(AUTHORITY_FILE).exists() {
-        return Err(SecretsError::NoCluster { path: cluster.to_owned() });
+pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
+    if !cluster_dir.join(CA_KEY_FILE).exists() && !node_dir.join(CA_CERT_FILE).exists() {
+        return Err(SecretsError::NoCluster { path: cluster_dir.to_owned() });
     }
-    if cluster == own || own.join(AUTHORITY_FILE).exists() {
-        return of_one_machine(own, node);
+    if cluster_dir == node_dir || node_dir.join(CA_CERT_FILE).exists() {
+        return load_or_create(node_dir, node);
     }
-    let cluster = SecretDirectory::open(cluster)?;
-    let own = SecretDirectory::create(own)?;
-    let _lock = own.lock()?;
-    let issued = Authority::load(&cluster)?.issue(node, &[], Validity::of_node(now_s()))?;
-    issued.store(&own, node)?;
+    let cluster_dir = SecretDirectory::open(cluster_dir)?;
+    let node_dir = SecretDirectory::create(node_dir)?;
+    let _lock = node_dir.lock()?;
+    let certificate = CertificateAuthority::load(&cluster_dir)?.issue(node, &[], Validity::for_node(now_s()))?;
+    certificate.store(&node_dir, node)?;
     // Copy the CA certificate last: its presence marks the directory as complete.
-    for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, AUTHORITY_FILE] {
-        bundles::copy(&cluster, &own, name)?;
-        if name == CLUSTER_KEY_FILE && cluster.has(OLD_KEYS_FILE) {
-            bundles::copy(&cluster, &own, OLD_KEYS_FILE)?;
+    for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_CERT_FILE] {
+        bundles::copy_secret(&cluster_dir, &node_dir, name)?;
+        if name == CLUSTER_KEY_FILE && cluster_dir.has(OLD_KEYS_FILE) {
+            bundles::copy_secret(&cluster_dir, &node_dir, OLD_KEYS_FILE)?;
         }
     }
-    load(&own, node)
+    load(&node_dir, node)
 }
 
 /// Returns whether `directory` contains the CA key, which lets nodes issue their own certificates.
-pub fn has_authority_key(directory: &Path) -> bool {
-    directory.join(AUTHORITY_KEY_FILE).exists()
+pub fn has_ca_key(directory: &Path) -> bool {
+    directory.join(CA_KEY_FILE).exists()
 }
 
 /// Returns whether `directory` is a node bundle of a multi-machine cluster, where only the operator has the CA key.
 pub fn is_bundle(directory: &Path) -> bool {
-    directory.join(AUTHORITY_FILE).exists() && !directory.join(AUTHORITY_KEY_FILE).exists()
+    directory.join(CA_CERT_FILE).exists() && !directory.join(CA_KEY_FILE).exists()
 }
 
 /// Restores a backup of single-machine secrets, or of the cluster keys alone, into a directory without secrets. The
@@ -218,13 +222,13 @@ pub fn is_bundle(directory: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
-pub fn restore_copy(copy: &Path, place: &Path) -> Result<(), SecretsError> {
-    let place = SecretDirectory::create(place)?;
+pub fn restore_backup(backup: &Path, destination: &Path) -> Result<(), SecretsError> {
+    let destination = SecretDirectory::create(destination)?;
     // Write the current key last: its presence marks the directory as complete.
-    for name in [OLD_KEYS_FILE, ADMIN_TOKEN_FILE, AUTHORITY_KEY_FILE, AUTHORITY_FILE, CLUSTER_KEY_FILE] {
-        let path = copy.join(name);
+    for name in [OLD_KEYS_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE] {
+        let path = backup.join(name);
         if path.exists() {
-            place.write(name, &(files::read(&path)? + "\n"))?;
+            destination.write(name, &(files::read(&path)? + "\n"))?;
         }
     }
     Ok(())
@@ -234,14 +238,14 @@ pub fn restore_copy(copy: &Path, place: &Path) -> Result<(), SecretsError> {
 ///
 /// # Errors
 /// Fails if a directory or file is missing, too permissive, corrupt or inaccessible.
-pub fn of_bundle(directory: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
+pub fn load_bundle(directory: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
     load(&SecretDirectory::open(directory)?, node)
 }
 
 fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, SecretsError> {
     Ok(NodeSecrets {
         cluster_key: cluster_key::read(directory)?,
-        admin_token: AdminToken::read(&directory.existing(ADMIN_TOKEN_FILE)?)?,
+        admin_token: AdminToken::read(&directory.existing_path(ADMIN_TOKEN_FILE)?)?,
         credentials: Credentials::read(directory, node, now_s())?,
     })
 }
@@ -249,13 +253,13 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
 /// Returns whether the node's certificate is missing, expires soon or does not cover `addresses`. Always false without
 /// the CA key, which is required for issuing.
 fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
-    const AHEAD_S: u64 = 30 * credentials::DAY_S;
-    let is_outdated = || match Credentials::read(directory, node, now_s() + AHEAD_S) {
-        Ok(credentials) => !addresses.iter().all(|address| credentials.are_valid_at(*address)),
-        Err(SecretsError::Certificate { fault, .. }) => matches!(fault, CertificateFault::Expired { .. }),
+    const RENEWAL_WINDOW_S: u64 = 30 * credentials::SECS_PER_DAY;
+    let is_outdated = || match Credentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
+        Ok(credentials) => !addresses.iter().all(|address| credentials.is_valid_for(*address)),
+        Err(SecretsError::Certificate { fault, .. }) => matches!(fault, CredentialsError::Expired { .. }),
         Err(_) => false,
     };
-    directory.has(AUTHORITY_KEY_FILE) && (!directory.has(&credentials::certificate_file(node)) || is_outdated())
+    directory.has(CA_KEY_FILE) && (!directory.has(&credentials::certificate_file(node)) || is_outdated())
 }
 
 /// Returns the wall-clock time in Unix seconds, for certificate validity checks.

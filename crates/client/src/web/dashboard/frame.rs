@@ -7,14 +7,14 @@ use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
-use image_cloud_base::units::format::count;
+use image_cloud_base::units::format::pluralize;
 use serde::Serialize;
 
-use crate::observe::describe::{self, how_elected, who_leads};
+use crate::observe::describe::{self, describe_coordinator, describe_election};
 
 /// The observed state of one node at a point in time.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct NodeObservation {
     /// The node ID, or `None` if the node has never responded.
     pub node: Option<NodeId>,
     /// The reported state, or `None` if the node is unreachable.
@@ -42,12 +42,12 @@ pub struct Seen {
 
 /// The observed state of the cluster at a point in time.
 #[derive(Clone, Debug, Default)]
-pub struct Scene {
+pub struct ClusterObservation {
     /// Unix time in milliseconds.
     pub at: u64,
     /// Unix time in milliseconds of the last response from any node.
     pub heard: Option<u64>,
-    pub nodes: Vec<Seen>,
+    pub nodes: Vec<NodeObservation>,
     /// The confirmed coordinator reported by the nodes.
     pub coordinator: Option<Leadership>,
     /// The most recently confirmed coordinator.
@@ -55,7 +55,7 @@ pub struct Scene {
     /// The election that chose that coordinator.
     pub election: Option<ElectionResult>,
     /// Throughput and latency metrics.
-    pub figures: Option<Figures>,
+    pub figures: Option<LiveMetrics>,
     /// The error from a node that rejects this client's requests.
     pub refusal: Option<String>,
     /// Node health warnings, plus one message for each node that has no coordinator while others do.
@@ -64,7 +64,7 @@ pub struct Scene {
 
 /// Throughput and latency at a point in time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Figures {
+pub struct LiveMetrics {
     /// Successful requests per second.
     pub per_s: f64,
     /// Failed requests per second.
@@ -89,14 +89,14 @@ pub struct Frame {
     /// Details shown below the headline.
     pub details: String,
     /// Whether writes are available.
-    pub writes: Verdict,
+    pub writes: Availability,
     /// Whether image jobs are available.
-    pub jobs: Verdict,
-    pub nodes: Vec<NodeShown>,
+    pub jobs: Availability,
+    pub nodes: Vec<NodeDisplay>,
     /// The faulty network links.
-    pub links: Vec<LinkShown>,
+    pub links: Vec<LinkDisplay>,
     /// Throughput and latency metrics.
-    pub figures: Option<Figures>,
+    pub figures: Option<LiveMetrics>,
     /// The voters that the leader can reach, including itself.
     #[serde(skip)]
     pub agreeing: BTreeSet<NodeId>,
@@ -107,7 +107,7 @@ pub struct Frame {
 
 /// The availability of writes or jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Verdict {
+pub struct Availability {
     pub works: bool,
     /// A short label, e.g. `Writes available`.
     pub text: String,
@@ -116,11 +116,11 @@ pub struct Verdict {
 
 /// A node as displayed on the page.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct NodeShown {
+pub struct NodeDisplay {
     /// The node ID, or `None` if the node has never responded.
     pub node: Option<NodeId>,
     /// Determines the node's shape and color.
-    pub kind: Kind,
+    pub kind: NodeDisplayKind,
     /// A short state label.
     pub word: &'static str,
     /// An optional annotation for the label.
@@ -135,7 +135,7 @@ pub struct NodeShown {
 /// The node states that the page distinguishes visually.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum NodeDisplayKind {
     Leader,
     /// An active follower.
     Active,
@@ -149,119 +149,137 @@ pub enum Kind {
 
 /// A faulty network link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LinkShown {
+pub struct LinkDisplay {
     pub one: NodeId,
     pub other: NodeId,
     /// Whether the link is cut rather than slow.
     pub is_cut: bool,
 }
 
-impl Seen {
+impl NodeObservation {
     /// Whether the node is running and able to participate, regardless of partitions.
-    fn is_here(&self) -> bool {
+    fn is_live(&self) -> bool {
         self.is_heard || self.state.is_some_and(|state| state != NodeState::Failed) && !self.stands_by
     }
 
-    fn takes_jobs(&self) -> bool {
+    fn accepts_jobs(&self) -> bool {
         self.state == Some(NodeState::Active) && !self.stands_by
     }
 }
 
 /// Groups the live nodes into network partitions.
-fn sides(nodes: &[Seen]) -> Vec<BTreeSet<NodeId>> {
-    let here = nodes.iter().filter(|seen| seen.is_here());
-    network_faults::sides(&here.filter_map(|seen| Some((seen.node?, seen.cut.clone()))).collect())
+fn find_partitions(nodes: &[NodeObservation]) -> Vec<BTreeSet<NodeId>> {
+    let live = nodes.iter().filter(|observed| observed.is_live());
+    network_faults::find_partitions(&live.filter_map(|observed| Some((observed.node?, observed.cut.clone()))).collect())
 }
 
 impl Frame {
     /// Builds a frame from an observation.
-    pub fn of(scene: Scene) -> Frame {
-        let Scene { at, heard, nodes, coordinator, last, election, figures, refusal, problems } = scene;
+    pub fn from_observation(observation: ClusterObservation) -> Frame {
+        let ClusterObservation {
+            at: timestamp,
+            heard: last_contact,
+            nodes,
+            coordinator,
+            last,
+            election,
+            figures: metrics,
+            refusal: rejection,
+            problems,
+        } = observation;
         let voters: BTreeSet<NodeId> =
-            nodes.iter().filter(|seen| !seen.is_outsider).filter_map(|seen| seen.node).collect();
+            nodes.iter().filter(|observed| !observed.is_outsider).filter_map(|observed| observed.node).collect();
         // Include nodes whose ID is still unknown.
-        let total = nodes.iter().filter(|seen| !seen.is_outsider).count();
-        let needed = majority(total);
-        let sides = sides(&nodes);
-        let voters_of = |side: &BTreeSet<NodeId>| side.intersection(&voters).copied().collect::<BTreeSet<_>>();
-        let main = sides.iter().find(|side| voters_of(side).len() >= needed);
-        let largest = sides.iter().map(|side| voters_of(side).len()).max().unwrap_or_default();
-        let confirms = |leader: Leadership| {
-            nodes.iter().any(|seen| seen.node == Some(leader.node) && !seen.is_without_quorum)
-                && main.is_some_and(|side| side.contains(&leader.node))
+        let total = nodes.iter().filter(|observed| !observed.is_outsider).count();
+        let quorum = majority(total);
+        let partitions = find_partitions(&nodes);
+        let voters_in =
+            |partition: &BTreeSet<NodeId>| partition.intersection(&voters).copied().collect::<BTreeSet<_>>();
+        let majority_partition = partitions.iter().find(|partition| voters_in(partition).len() >= quorum);
+        let largest = partitions.iter().map(|partition| voters_in(partition).len()).max().unwrap_or_default();
+        let is_confirmed = |leader: Leadership| {
+            nodes.iter().any(|observed| observed.node == Some(leader.node) && !observed.is_without_quorum)
+                && majority_partition.is_some_and(|partition| partition.contains(&leader.node))
         };
-        let leader = coordinator.filter(|leader| confirms(*leader));
+        let leader = coordinator.filter(|leader| is_confirmed(*leader));
         let election = election.filter(|election| Some(election.coordinator) == coordinator);
-        let answers = nodes.iter().any(|seen| seen.state.is_some());
+        let any_reachable = nodes.iter().any(|observed| observed.state.is_some());
 
-        let take_part = format!("{largest} of {} part, and it takes {needed}", takes(total));
+        let quorum_text = format!("{largest} of {} part, and it takes {quorum}", format_node_count(total));
         let last = coordinator.or(last);
         let headline = match (leader, last) {
-            _ if nodes.is_empty() || !answers && leader.is_none() => "No node answers.".to_owned(),
-            (Some(leader), _) => election
-                .as_ref()
-                .map_or_else(|| format!("Node {} leads since term {}.", leader.node, leader.term), who_leads),
-            (None, None) if nodes.iter().all(|seen| seen.term.is_none_or(|term| term.0 == 0)) => {
+            _ if nodes.is_empty() || !any_reachable && leader.is_none() => "No node answers.".to_owned(),
+            (Some(leader), _) => election.as_ref().map_or_else(
+                || format!("Node {} leads since term {}.", leader.node, leader.term),
+                describe_coordinator,
+            ),
+            (None, None) if nodes.iter().all(|observed| observed.term.is_none_or(|term| term.0 == 0)) => {
                 "The cluster begins: no node leads yet.".to_owned()
             }
-            (None, _) if main.is_none() => format!("No node leads: {take_part}."),
-            (None, Some(last)) if main.is_some_and(|side| !side.contains(&last.node)) => {
-                let is_here = sides.iter().any(|side| side.contains(&last.node));
-                let what = if is_here { "is cut off" } else { "is gone" };
-                format!("Node {} led and {what}: the others choose the next leader.", last.node)
+            (None, _) if majority_partition.is_none() => format!("No node leads: {quorum_text}."),
+            (None, Some(last)) if majority_partition.is_some_and(|partition| !partition.contains(&last.node)) => {
+                let is_live = partitions.iter().any(|partition| partition.contains(&last.node));
+                let condition = if is_live { "is cut off" } else { "is gone" };
+                format!("Node {} led and {condition}: the others choose the next leader.", last.node)
             }
             (None, _) => "No node leads: the nodes choose one.".to_owned(),
         };
-        let partition_text = (sides.len() > 1).then(|| partition_text(&sides, main));
-        let how = leader.and(election.as_ref()).map(how_elected);
-        let last = last.filter(|_| !answers && leader.is_none());
+        let partition_note = (partitions.len() > 1).then(|| describe_partition(&partitions, majority_partition));
+        let election_text = leader.and(election.as_ref()).map(describe_election);
+        let last = last.filter(|_| !any_reachable && leader.is_none());
         let last = last
             .map(|last| format!("Node {} led last, in term {}. All are asked again and again.", last.node, last.term));
-        let details: Vec<String> =
-            [partition_text, how, refusal.filter(|_| !answers), last].into_iter().flatten().chain(problems).collect();
-
-        let alone: BTreeSet<NodeId> = nodes
-            .iter()
-            .filter(|seen| leader.is_some() && seen.is_without_quorum)
-            .filter_map(|seen| seen.node)
+        let details: Vec<String> = [partition_note, election_text, rejection.filter(|_| !any_reachable), last]
+            .into_iter()
+            .flatten()
+            .chain(problems)
             .collect();
-        let agreeing = main.filter(|_| leader.is_some()).map(voters_of).unwrap_or_default();
-        let agreeing: BTreeSet<NodeId> = agreeing.difference(&alone).copied().collect();
+
+        let without_quorum: BTreeSet<NodeId> = nodes
+            .iter()
+            .filter(|observed| leader.is_some() && observed.is_without_quorum)
+            .filter_map(|observed| observed.node)
+            .collect();
+        let reachable_voters = majority_partition.filter(|_| leader.is_some()).map(voters_in).unwrap_or_default();
+        let reachable_voters: BTreeSet<NodeId> = reachable_voters.difference(&without_quorum).copied().collect();
         let writes = match leader {
-            Some(_) => {
-                verdict(true, "Writes", format!("{} of {} agree", agreeing.len(), count(total as u64, "node", "nodes")))
-            }
-            None if main.is_none() => verdict(false, "Writes", take_part),
-            None => verdict(false, "Writes", "until there is a leader".to_owned()),
+            Some(_) => availability(
+                true,
+                "Writes",
+                format!("{} of {} agree", reachable_voters.len(), pluralize(total as u64, "node", "nodes")),
+            ),
+            None if majority_partition.is_none() => availability(false, "Writes", quorum_text),
+            None => availability(false, "Writes", "until there is a leader".to_owned()),
         };
-        let takers = nodes.iter().filter(|seen| seen.takes_jobs()).count();
-        let jobs = match takers {
-            0 => verdict(false, "Jobs", "no node takes them".to_owned()),
-            _ => verdict(true, "Jobs", format!("{takers} of {} them", takes(nodes.len()))),
+        let active_count = nodes.iter().filter(|observed| observed.accepts_jobs()).count();
+        let jobs = match active_count {
+            0 => availability(false, "Jobs", "no node takes them".to_owned()),
+            _ => availability(true, "Jobs", format!("{active_count} of {} them", format_node_count(nodes.len()))),
         };
-        let is_apart = |node: Option<NodeId>| {
-            let own = sides.iter().find(|side| node.is_some_and(|node| side.contains(&node)));
-            (sides.len() > 1 && own != main) || node.is_some_and(|node| alone.contains(&node))
+        let is_partitioned = |node: Option<NodeId>| {
+            let own_partition = partitions.iter().find(|partition| node.is_some_and(|node| partition.contains(&node)));
+            (partitions.len() > 1 && own_partition != majority_partition)
+                || node.is_some_and(|node| without_quorum.contains(&node))
         };
-        let shown = |seen: &Seen| {
-            let leads = leader.is_some_and(|leader| Some(leader.node) == seen.node);
-            let (kind, word, note) = appearance(seen, leads, is_apart(seen.node));
-            let Seen { node, load, jobs_per_s, term, lag, .. } = *seen;
-            NodeShown { node, kind, word, note, load, jobs_per_s, term, lag }
+        let to_display = |observed: &NodeObservation| {
+            let is_leader = leader.is_some_and(|leader| Some(leader.node) == observed.node);
+            let (kind, label, note) = appearance(observed, is_leader, is_partitioned(observed.node));
+            let NodeObservation { node, load, jobs_per_s, term, lag, .. } = *observed;
+            NodeDisplay { node, kind, word: label, note, load, jobs_per_s, term, lag }
         };
         Frame {
             number: 0,
-            at,
-            heard,
+            at: timestamp,
+            heard: last_contact,
             headline,
             details: details.join(" "),
             writes,
             jobs,
-            nodes: nodes.iter().map(shown).collect(),
-            links: links(&nodes),
-            figures,
-            agreeing,
-            needed,
+            nodes: nodes.iter().map(to_display).collect(),
+            links: faulty_links(&nodes),
+            figures: metrics,
+            agreeing: reachable_voters,
+            needed: quorum,
         }
     }
 
@@ -272,49 +290,55 @@ impl Frame {
 }
 
 /// Formats a node count: `1 node`, `3 nodes`.
-fn takes(nodes: usize) -> String {
-    count(nodes as u64, "node takes", "nodes take")
+fn format_node_count(node_count: usize) -> String {
+    pluralize(node_count as u64, "node takes", "nodes take")
 }
 
-fn verdict(works: bool, what: &str, why: String) -> Verdict {
-    Verdict { works, text: format!("{what} {}", if works { "work" } else { "wait" }), why }
+fn availability(works: bool, subject: &str, why: String) -> Availability {
+    Availability { works, text: format!("{subject} {}", if works { "work" } else { "wait" }), why }
 }
 
 /// Describes which partition has the majority.
-fn partition_text(sides: &[BTreeSet<NodeId>], main: Option<&BTreeSet<NodeId>>) -> String {
-    let named = |side: &BTreeSet<NodeId>| describe::nodes(&side.iter().copied().collect::<Vec<_>>());
-    let Some(main) = main else {
+fn describe_partition(partitions: &[BTreeSet<NodeId>], majority_partition: Option<&BTreeSet<NodeId>>) -> String {
+    let format_partition =
+        |partition: &BTreeSet<NodeId>| describe::format_nodes(&partition.iter().copied().collect::<Vec<_>>());
+    let Some(majority_partition) = majority_partition else {
         return "The nodes are cut off from one another, and no side has a majority: nothing is committed.".to_owned();
     };
-    let others: BTreeSet<NodeId> = sides.iter().filter(|side| *side != main).flatten().copied().collect();
-    let (verb, commit) = if others.len() == 1 { ("is", "commits") } else { ("are", "commit") };
-    let (main, others) = (named(main), named(&others));
-    format!("The majority, {main}, counts; {others} {verb} cut off and {commit} nothing.")
+    let minority: BTreeSet<NodeId> =
+        partitions.iter().filter(|partition| *partition != majority_partition).flatten().copied().collect();
+    let (verb, commit_verb) = if minority.len() == 1 { ("is", "commits") } else { ("are", "commit") };
+    let (majority_partition, minority) = (format_partition(majority_partition), format_partition(&minority));
+    format!("The majority, {majority_partition}, counts; {minority} {verb} cut off and {commit_verb} nothing.")
 }
 
-fn appearance(seen: &Seen, leads: bool, is_apart: bool) -> (Kind, &'static str, Option<&'static str>) {
-    match seen.state {
-        None if leads => (Kind::Leader, "leads", Some("heard by the others only")),
-        None => (Kind::Away, "no answer", None),
-        _ if seen.stands_by => (Kind::Away, "stands by", None),
-        Some(NodeState::Failed) => (Kind::Away, "failed", None),
-        _ if seen.is_outsider => (Kind::Busy, "keeps out", None),
-        _ if is_apart && seen.leads => (Kind::Cut, "cut off", Some("old leader, commits nothing")),
-        _ if is_apart => (Kind::Cut, "cut off", Some("commits nothing")),
-        Some(NodeState::Recovering) => (Kind::Busy, "catches up", None),
-        Some(NodeState::Stopping) => (Kind::Busy, "stops", None),
-        Some(NodeState::Active) if leads => (Kind::Leader, "leads", None),
-        Some(NodeState::Active) => (Kind::Active, "active", None),
+fn appearance(
+    observed: &NodeObservation,
+    is_leader: bool,
+    is_partitioned: bool,
+) -> (NodeDisplayKind, &'static str, Option<&'static str>) {
+    match observed.state {
+        None if is_leader => (NodeDisplayKind::Leader, "leads", Some("heard by the others only")),
+        None => (NodeDisplayKind::Away, "no answer", None),
+        _ if observed.stands_by => (NodeDisplayKind::Away, "stands by", None),
+        Some(NodeState::Failed) => (NodeDisplayKind::Away, "failed", None),
+        _ if observed.is_outsider => (NodeDisplayKind::Busy, "keeps out", None),
+        _ if is_partitioned && observed.leads => (NodeDisplayKind::Cut, "cut off", Some("old leader, commits nothing")),
+        _ if is_partitioned => (NodeDisplayKind::Cut, "cut off", Some("commits nothing")),
+        Some(NodeState::Recovering) => (NodeDisplayKind::Busy, "catches up", None),
+        Some(NodeState::Stopping) => (NodeDisplayKind::Busy, "stops", None),
+        Some(NodeState::Active) if is_leader => (NodeDisplayKind::Leader, "leads", None),
+        Some(NodeState::Active) => (NodeDisplayKind::Active, "active", None),
     }
 }
 
-fn links(nodes: &[Seen]) -> Vec<LinkShown> {
-    let ends = |of: fn(&Seen) -> &BTreeSet<NodeId>| -> BTreeSet<(NodeId, NodeId)> {
-        let pairs = nodes.iter().filter_map(|seen| Some((seen.node?, of(seen))));
+fn faulty_links(nodes: &[NodeObservation]) -> Vec<LinkDisplay> {
+    let collect_links = |select_peers: fn(&NodeObservation) -> &BTreeSet<NodeId>| -> BTreeSet<(NodeId, NodeId)> {
+        let pairs = nodes.iter().filter_map(|observed| Some((observed.node?, select_peers(observed))));
         pairs.flat_map(|(node, peers)| peers.iter().map(move |peer| (node.min(*peer), node.max(*peer)))).collect()
     };
-    let (cut, slow) = (ends(|seen| &seen.cut), ends(|seen| &seen.slow));
-    let link = |is_cut| move |(one, other): &(NodeId, NodeId)| LinkShown { one: *one, other: *other, is_cut };
+    let (cut, slow) = (collect_links(|observed| &observed.cut), collect_links(|observed| &observed.slow));
+    let link = |is_cut| move |(low, high): &(NodeId, NodeId)| LinkDisplay { one: *low, other: *high, is_cut };
     cut.iter().map(link(true)).chain(slow.difference(&cut).map(link(false))).collect()
 }
 
@@ -322,65 +346,82 @@ fn links(nodes: &[Seen]) -> Vec<LinkShown> {
 mod tests {
     use super::*;
 
-    fn node(id: u16) -> Seen {
-        Seen { node: Some(NodeId(id)), state: Some(NodeState::Active), term: Some(Term(4)), ..Seen::default() }
+    fn node(id: u16) -> NodeObservation {
+        NodeObservation {
+            node: Some(NodeId(id)),
+            state: Some(NodeState::Active),
+            term: Some(Term(4)),
+            ..NodeObservation::default()
+        }
     }
 
-    fn frame(nodes: Vec<Seen>) -> Frame {
+    fn frame(nodes: Vec<NodeObservation>) -> Frame {
         let coordinator = Some(Leadership { term: Term(4), node: NodeId(1) });
-        Frame::of(Scene { nodes, coordinator, heard: Some(1), ..Scene::default() })
+        Frame::from_observation(ClusterObservation {
+            nodes,
+            coordinator,
+            heard: Some(1),
+            ..ClusterObservation::default()
+        })
     }
 
-    fn words(frame: &Frame) -> Vec<&str> {
+    fn labels(frame: &Frame) -> Vec<&str> {
         frame.nodes.iter().map(|node| node.word).collect()
     }
 
     #[test]
-    fn three_nodes_work_and_do_not_depend_on_a_single_one() {
+    fn healthy_cluster_tolerates_one_failure() {
         let frame = frame(vec![node(1), node(2), node(3)]);
         assert_eq!(frame.headline, "Node 1 leads since term 4.");
         assert_eq!((frame.writes.text.as_str(), frame.writes.why.as_str()), ("Writes work", "3 of 3 nodes agree"));
         assert_eq!((frame.jobs.text.as_str(), frame.jobs.why.as_str()), ("Jobs work", "3 of 3 nodes take them"));
-        assert_eq!(words(&frame), ["leads", "active", "active"]);
+        assert_eq!(labels(&frame), ["leads", "active", "active"]);
         assert!(!frame.depends_on(NodeId(2)));
     }
 
     #[test]
-    fn a_leader_that_is_gone_is_not_shown_as_leader() {
-        let gone = || Seen { node: Some(NodeId(1)), ..Seen::default() };
-        let chosen = frame(vec![gone(), node(2), node(3)]);
-        assert_eq!(chosen.headline, "Node 1 led and is gone: the others choose the next leader.");
-        assert!(!chosen.writes.works && chosen.jobs.works);
-        let heard = frame(vec![Seen { is_heard: true, ..gone() }, node(2), node(3)]);
-        assert_eq!(heard.headline, "Node 1 leads since term 4.");
-        let alone = frame(vec![gone(), Seen { state: None, ..node(2) }, node(3)]);
-        assert_eq!(alone.headline, "No node leads: 1 of 3 nodes take part, and it takes 2.");
-        let none = frame(vec![gone(), gone()]);
-        assert_eq!(none.headline, "No node answers.");
-        assert!(none.details.starts_with("Node 1 led last, in term 4.") && !none.jobs.works);
+    fn unreachable_leader_is_not_shown_as_leader() {
+        let unreachable_leader = || NodeObservation { node: Some(NodeId(1)), ..NodeObservation::default() };
+        let electing = frame(vec![unreachable_leader(), node(2), node(3)]);
+        assert_eq!(electing.headline, "Node 1 led and is gone: the others choose the next leader.");
+        assert!(!electing.writes.works && electing.jobs.works);
+        let seen_by_peers = frame(vec![NodeObservation { is_heard: true, ..unreachable_leader() }, node(2), node(3)]);
+        assert_eq!(seen_by_peers.headline, "Node 1 leads since term 4.");
+        let no_quorum = frame(vec![unreachable_leader(), NodeObservation { state: None, ..node(2) }, node(3)]);
+        assert_eq!(no_quorum.headline, "No node leads: 1 of 3 nodes take part, and it takes 2.");
+        let all_down = frame(vec![unreachable_leader(), unreachable_leader()]);
+        assert_eq!(all_down.headline, "No node answers.");
+        assert!(all_down.details.starts_with("Node 1 led last, in term 4.") && !all_down.jobs.works);
     }
 
     #[test]
-    fn the_last_majority_depends_on_each_of_its_nodes() {
-        let frame = frame(vec![node(1), node(2), Seen { state: None, ..node(3) }]);
+    fn bare_quorum_depends_on_every_node() {
+        let frame = frame(vec![node(1), node(2), NodeObservation { state: None, ..node(3) }]);
         assert!(frame.writes.works && frame.depends_on(NodeId(2)) && !frame.depends_on(NodeId(3)));
     }
 
     /// The page shows both partitions and identifies the majority.
     #[test]
-    fn only_the_majority_side_of_a_partition_counts() {
-        let cut = |id: u16, peers: &[u16]| Seen { cut: peers.iter().map(|peer| NodeId(*peer)).collect(), ..node(id) };
-        let old = Seen { leads: true, ..cut(3, &[1, 2]) };
-        let split = frame(vec![node(1), cut(2, &[3]), old]);
+    fn only_majority_partition_commits() {
+        let cut = |id: u16, peers: &[u16]| NodeObservation {
+            cut: peers.iter().map(|peer| NodeId(*peer)).collect(),
+            ..node(id)
+        };
+        let stale_leader = NodeObservation { leads: true, ..cut(3, &[1, 2]) };
+        let split = frame(vec![node(1), cut(2, &[3]), stale_leader]);
         assert_eq!(split.headline, "Node 1 leads since term 4.");
         assert_eq!(split.details, "The majority, nodes 1 and 2, counts; node 3 is cut off and commits nothing.");
-        assert_eq!(words(&split), ["leads", "active", "cut off"]);
+        assert_eq!(labels(&split), ["leads", "active", "cut off"]);
         assert_eq!(split.nodes[2].note, Some("old leader, commits nothing"));
         assert_eq!(split.links.len(), 2);
         assert_eq!(split.writes.why, "2 of 3 nodes agree");
-        let before = frame(vec![cut(1, &[2, 3]), node(2), node(3)]);
-        assert_eq!(before.headline, "Node 1 led and is cut off: the others choose the next leader.");
-        let nowhere = frame(vec![cut(1, &[2, 3]), cut(2, &[1, 3]), node(3)]);
-        assert!(nowhere.details.contains("no side has a majority") && !nowhere.writes.works && nowhere.jobs.works);
+        let before_election = frame(vec![cut(1, &[2, 3]), node(2), node(3)]);
+        assert_eq!(before_election.headline, "Node 1 led and is cut off: the others choose the next leader.");
+        let no_majority = frame(vec![cut(1, &[2, 3]), cut(2, &[1, 3]), node(3)]);
+        assert!(
+            no_majority.details.contains("no side has a majority")
+                && !no_majority.writes.works
+                && no_majority.jobs.works
+        );
     }
 }

@@ -6,14 +6,14 @@ use serde::Serialize;
 
 use super::frame::Frame;
 
-const AT_ONCE: usize = 400;
+const MAX_FRAMES_PER_RESPONSE: usize = 400;
 
 /// Identical messages within this window are treated as one event.
-const SAME_MS: u64 = 1000;
+const DEDUP_WINDOW_MS: u64 = 1000;
 
 /// A timestamped event description.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct Sentence {
+pub struct TimelineEvent {
     /// Unix time in milliseconds.
     pub at: u64,
     pub text: String,
@@ -21,44 +21,44 @@ pub struct Sentence {
 
 /// Frames and events in chronological order.
 #[derive(Clone, Debug, Default)]
-pub struct Recent {
+pub struct FrameHistory {
     /// The sequence number of the latest frame.
-    last: u64,
+    last_number: u64,
     frames: VecDeque<Frame>,
-    events: Vec<Sentence>,
+    events: Vec<TimelineEvent>,
 }
 
 /// An incremental update for the page.
 #[derive(Debug, Serialize)]
-pub struct News {
+pub struct FrameBatch {
     pub frames: Vec<Frame>,
     /// Whether more frames are available.
     pub more: bool,
     /// All retained events, in chronological order.
-    pub events: Vec<Sentence>,
+    pub events: Vec<TimelineEvent>,
 }
 
-impl Recent {
-    /// Appends a frame, evicting the oldest ones beyond `most`.
-    pub fn push(&mut self, frame: Frame, most: usize) {
-        self.last += 1;
-        self.frames.push_back(Frame { number: self.last, ..frame });
-        while self.frames.len() > most {
+impl FrameHistory {
+    /// Appends a frame, evicting the oldest ones beyond `capacity`.
+    pub fn push(&mut self, frame: Frame, capacity: usize) {
+        self.last_number += 1;
+        self.frames.push_back(Frame { number: self.last_number, ..frame });
+        while self.frames.len() > capacity {
             self.frames.pop_front();
         }
     }
 
-    /// Adds events and retains the latest `most`. Events are sorted because they may arrive late, and deduplicated
+    /// Adds events and retains the latest `capacity`. Events are sorted because they may arrive late, and deduplicated
     /// because several nodes may report the same one.
-    pub fn tell(&mut self, events: impl IntoIterator<Item = Sentence>, most: usize) {
+    pub fn add_events(&mut self, events: impl IntoIterator<Item = TimelineEvent>, capacity: usize) {
         self.events.extend(events);
         self.events.sort();
-        let mut told = BTreeMap::new();
+        let mut last_seen = BTreeMap::new();
         self.events.retain(|event| {
-            let before = told.insert(event.text.clone(), event.at);
-            before.is_none_or(|before| event.at - before > SAME_MS)
+            let previous = last_seen.insert(event.text.clone(), event.at);
+            previous.is_none_or(|previous| event.at - previous > DEDUP_WINDOW_MS)
         });
-        self.events.drain(..self.events.len().saturating_sub(most));
+        self.events.drain(..self.events.len().saturating_sub(capacity));
     }
 
     pub fn last(&self) -> Option<&Frame> {
@@ -66,14 +66,19 @@ impl Recent {
     }
 
     /// Returns the frames after `number`, and all events.
-    pub fn after(&self, number: u64) -> News {
+    pub fn after(&self, number: u64) -> FrameBatch {
         // A page left open from a previous process may be ahead of this history, so restart it from the beginning.
-        let number = if number > self.last { 0 } else { number };
-        let mut frames: Vec<Frame> =
-            self.frames.iter().filter(|frame| frame.number > number).take(AT_ONCE + 1).cloned().collect();
-        let more = frames.len() > AT_ONCE;
-        frames.truncate(AT_ONCE);
-        News { frames, more, events: self.events.clone() }
+        let number = if number > self.last_number { 0 } else { number };
+        let mut frames: Vec<Frame> = self
+            .frames
+            .iter()
+            .filter(|frame| frame.number > number)
+            .take(MAX_FRAMES_PER_RESPONSE + 1)
+            .cloned()
+            .collect();
+        let has_more = frames.len() > MAX_FRAMES_PER_RESPONSE;
+        frames.truncate(MAX_FRAMES_PER_RESPONSE);
+        FrameBatch { frames, more: has_more, events: self.events.clone() }
     }
 }
 
@@ -82,14 +87,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_gets_each_frame_once_and_no_more_than_are_kept() {
-        let mut recent = Recent::default();
+    fn frames_are_paginated_and_bounded() {
+        let mut history = FrameHistory::default();
         for _ in 0..500 {
-            recent.push(Frame::default(), 450);
+            history.push(Frame::default(), 450);
         }
         let numbers = |after| {
-            let News { frames, more, .. } = recent.after(after);
-            (frames.first().map(|frame| frame.number), frames.last().map(|frame| frame.number), more)
+            let FrameBatch { frames, more: has_more, .. } = history.after(after);
+            (frames.first().map(|frame| frame.number), frames.last().map(|frame| frame.number), has_more)
         };
         assert_eq!(numbers(0), (Some(51), Some(450), true));
         assert_eq!(numbers(450), (Some(451), Some(500), false));
@@ -98,11 +103,11 @@ mod tests {
     }
 
     #[test]
-    fn late_events_are_sorted_in_and_duplicates_are_dropped() {
-        let mut recent = Recent::default();
-        let told = |at, text: &str| Sentence { at, text: text.to_owned() };
-        recent.tell([told(5, "b"), told(1, "a")], 3);
-        recent.tell([told(3, "c"), told(7, "b"), told(9, "d")], 3);
-        assert_eq!(recent.after(0).events, [told(3, "c"), told(5, "b"), told(9, "d")]);
+    fn events_are_sorted_and_deduplicated() {
+        let mut history = FrameHistory::default();
+        let event = |at, text: &str| TimelineEvent { at, text: text.to_owned() };
+        history.add_events([event(5, "b"), event(1, "a")], 3);
+        history.add_events([event(3, "c"), event(7, "b"), event(9, "d")], 3);
+        assert_eq!(history.after(0).events, [event(3, "c"), event(5, "b"), event(9, "d")]);
     }
 }

@@ -8,53 +8,53 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 /// The label of the final button. The page uses it to detect that the process is about to exit.
-pub const END: &str = "End";
+pub const END_LABEL: &str = "End";
 
 /// State shared between a lesson and the page. Clones refer to the same board.
 #[derive(Clone, Debug, Default)]
-pub struct Board(Arc<Inner>);
+pub struct LessonBoard(Arc<SharedState>);
 
 #[derive(Debug, Default)]
-struct Inner {
-    shown: Mutex<Shown>,
+struct SharedState {
+    state: Mutex<BoardState>,
     pressed: Notify,
 }
 
 /// The board's contents, as sent to the page.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Shown {
+pub struct BoardState {
     /// The lesson, or `None` on pages without one.
     pub lesson: Option<Value>,
     /// The label of the continue button, or `None` if the lesson is not waiting.
     pub go_on: Option<&'static str>,
 }
 
-impl Board {
+impl LessonBoard {
     /// Publishes the lesson's current state.
     pub fn show(&self, lesson: &impl Serialize) {
-        self.change(|shown| shown.lesson = serde_json::to_value(lesson).ok());
+        self.update(|state| state.lesson = serde_json::to_value(lesson).ok());
     }
 
     /// Shows a button with the given label and waits for the user to press it.
-    pub async fn wait(&self, button: &'static str) {
-        self.change(|shown| shown.go_on = Some(button));
+    pub async fn wait(&self, label: &'static str) {
+        self.update(|state| state.go_on = Some(label));
         self.0.pressed.notified().await;
     }
 
     /// Presses the button if one is shown. Repeated clicks are ignored.
     pub fn press(&self) {
-        self.change(|shown| {
-            if shown.go_on.take().is_some() {
+        self.update(|state| {
+            if state.go_on.take().is_some() {
                 self.0.pressed.notify_one();
             }
         });
     }
 
-    pub fn shown(&self) -> Shown {
-        self.0.shown.lock().clone()
+    pub fn snapshot(&self) -> BoardState {
+        self.0.state.lock().clone()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Shown)) {
-        change(&mut self.0.shown.lock());
+    fn update(&self, update: impl FnOnce(&mut BoardState)) {
+        update(&mut self.0.state.lock());
     }
 }

@@ -8,7 +8,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`frame`] | Pure conversion of observations to display frames |
-//! | [`watch`], [`answers`] | Polling of a running cluster; the demo's request statistics |
+//! | [`watch`], [`stats`] | Polling of a running cluster; the demo's request statistics |
 //! | [`recorded`] | Conversion of a run directory to frames |
 //! | [`recent`] | The frame and event history sent to the page |
 //! | [`buttons`] | Fault injection: kill, fail, partition, slow, heal |
@@ -35,41 +35,41 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use self::actions::{Buttons, Outcome, Press, What};
-use self::history::News;
-use self::lesson_panel::{Board, Shown};
-use self::poller::Watch;
-use self::replay::Recorded;
-use self::request_stats::Answers;
-use super::{Files, Page};
+use self::actions::{ButtonAction, ButtonOutcome, ButtonPress, Buttons};
+use self::history::FrameBatch;
+use self::lesson_panel::{BoardState, LessonBoard};
+use self::poller::ClusterMonitor;
+use self::replay::RecordedRun;
+use self::request_stats::ResponseStats;
+use super::{PageAssets, PageServer};
 use crate::observe::LogTable;
 use crate::{ClientError, ClientSettings, Cluster};
 
 /// The preferred port of the page.
-pub const PORT: u16 = 7010;
+pub const DEFAULT_PORT: u16 = 7010;
 
 /// The per-node query timeout. It is short so that an unreachable node does not delay updates.
-const PATIENCE: Duration = Duration::from_millis(700);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The number of Raft log entries displayed.
-const LOG_ENTRIES: usize = 8;
+const MAX_LOG_ENTRIES: usize = 8;
 
-const FILES: Files = Files {
+const ASSETS: PageAssets = PageAssets {
     html: include_str!("page.html"),
     style: concat!(include_str!("../common.css"), include_str!("style.css")),
     script: concat!(include_str!("../common.js"), include_str!("script.js")),
 };
 
 /// Appends the path of the full report to a finished run's summary.
-pub fn told_of(mut story: Vec<String>, run: &Path) -> Vec<String> {
-    let report = run.join("report.html");
-    story.push(format!("The whole report is {}", std::path::absolute(&report).unwrap_or(report).display()));
-    story
+pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<String> {
+    let report = run_directory.join("report.html");
+    summary.push(format!("The whole report is {}", std::path::absolute(&report).unwrap_or(report).display()));
+    summary
 }
 
 /// An error from starting the live page.
 #[derive(Debug, thiserror::Error)]
-pub enum LiveError {
+pub enum LivePageError {
     #[error("cannot serve the page: {0}")]
     Page(#[from] io::Error),
     #[error(transparent)]
@@ -81,10 +81,10 @@ pub struct LivePage {
     /// The URL to open, including the access code.
     pub address: String,
     /// The lesson panel.
-    pub board: Board,
-    _page: Page,
-    watching: Option<JoinHandle<()>>,
-    shared: web::Data<Shared>,
+    pub board: LessonBoard,
+    _page: PageServer,
+    poll_task: Option<JoinHandle<()>>,
+    shared: web::Data<AppState>,
 }
 
 impl LivePage {
@@ -92,81 +92,85 @@ impl LivePage {
     ///
     /// # Errors
     /// Fails if the client settings are invalid.
-    pub fn turn_to(&mut self, settings: ClientSettings) -> Result<(), LiveError> {
-        let running = Running::of(settings, None, Buttons::None)?;
-        let looks = running.watch.clone().run(running.cluster.clone(), None);
-        if let Some(before) = self.watching.replace(tokio::spawn(looks)) {
-            before.abort();
+    pub fn switch_cluster(&mut self, settings: ClientSettings) -> Result<(), LivePageError> {
+        let live = LiveCluster::new(settings, None, Buttons::None)?;
+        let poll_loop = live.watch.clone().run(live.cluster.clone(), None);
+        if let Some(previous) = self.poll_task.replace(tokio::spawn(poll_loop)) {
+            previous.abort();
         }
-        *self.shared.source.write() = Arc::new(Source::Running(running));
+        *self.shared.source.write() = Arc::new(FrameSource::Running(live));
         Ok(())
     }
 }
 
 impl Drop for LivePage {
     fn drop(&mut self) {
-        if let Some(watching) = self.watching.take() {
-            watching.abort();
+        if let Some(poll_task) = self.poll_task.take() {
+            poll_task.abort();
         }
     }
 }
 
 /// The source of the page's frames.
-enum Source {
-    Running(Running),
-    Recorded(Recorded),
+enum FrameSource {
+    Running(LiveCluster),
+    Recorded(RecordedRun),
 }
 
-struct Running {
-    watch: Arc<Watch>,
-    answers: Option<Answers>,
+struct LiveCluster {
+    watch: Arc<ClusterMonitor>,
+    stats: Option<ResponseStats>,
     cluster: Cluster,
     buttons: Buttons,
     runtime: Handle,
 }
 
-impl Running {
-    fn of(settings: ClientSettings, answers: Option<Answers>, buttons: Buttons) -> Result<Running, ClientError> {
-        let cluster = Cluster::new(ClientSettings { query_timeout: PATIENCE, ..settings })?;
-        Ok(Running { watch: Arc::default(), answers, cluster, buttons, runtime: Handle::current() })
+impl LiveCluster {
+    fn new(
+        settings: ClientSettings,
+        stats: Option<ResponseStats>,
+        buttons: Buttons,
+    ) -> Result<LiveCluster, ClientError> {
+        let cluster = Cluster::new(ClientSettings { query_timeout: QUERY_TIMEOUT, ..settings })?;
+        Ok(LiveCluster { watch: Arc::default(), stats, cluster, buttons, runtime: Handle::current() })
     }
 }
 
 /// State shared with the HTTP handlers.
-struct Shared {
-    source: RwLock<Arc<Source>>,
-    board: Board,
+struct AppState {
+    source: RwLock<Arc<FrameSource>>,
+    board: LessonBoard,
 }
 
-impl Shared {
-    fn source(&self) -> Arc<Source> {
+impl AppState {
+    fn source(&self) -> Arc<FrameSource> {
         self.source.read().clone()
     }
 }
 
 #[derive(Deserialize)]
-struct After {
+struct StateQuery {
     #[serde(default)]
     after: u64,
 }
 
 /// The response body of `/api/state`.
 #[derive(Serialize)]
-struct State {
+struct StateResponse {
     /// The current time on the clock that timestamps the frames.
     now: u64,
     /// The ID of a recorded run, or `None` for a live cluster.
     run: Option<String>,
-    buttons: Vec<What>,
+    buttons: Vec<ButtonAction>,
     /// The run summary.
     story: Vec<String>,
     #[serde(flatten)]
-    board: Shown,
+    board: BoardState,
     #[serde(flatten)]
-    news: News,
+    news: FrameBatch,
 }
 
-/// Serves the page for a running cluster. Must be called within a Tokio runtime. Pass `answers` if this process
+/// Serves the page for a running cluster. Must be called within a Tokio runtime. Pass `stats` if this process
 /// generates the load and measures it.
 ///
 /// # Errors
@@ -174,13 +178,13 @@ struct State {
 pub fn open(
     port: u16,
     settings: ClientSettings,
-    answers: Option<Answers>,
+    stats: Option<ResponseStats>,
     buttons: Buttons,
-) -> Result<LivePage, LiveError> {
-    let running = Running::of(settings, answers.clone(), buttons)?;
-    let looks = running.watch.clone().run(running.cluster.clone(), answers);
-    let mut page = serve(port, Source::Running(running))?;
-    page.watching = Some(tokio::spawn(looks));
+) -> Result<LivePage, LivePageError> {
+    let live = LiveCluster::new(settings, stats.clone(), buttons)?;
+    let poll_loop = live.watch.clone().run(live.cluster.clone(), stats);
+    let mut page = serve(port, FrameSource::Running(live))?;
+    page.poll_task = Some(tokio::spawn(poll_loop));
     Ok(page)
 }
 
@@ -188,36 +192,36 @@ pub fn open(
 ///
 /// # Errors
 /// Fails if no port is free.
-pub fn open_recorded(port: u16, run: Recorded) -> Result<LivePage, LiveError> {
-    Ok(serve(port, Source::Recorded(run))?)
+pub fn open_recorded(port: u16, run: RecordedRun) -> Result<LivePage, LivePageError> {
+    Ok(serve(port, FrameSource::Recorded(run))?)
 }
 
-fn serve(port: u16, source: Source) -> io::Result<LivePage> {
-    let board = Board::default();
-    let shared = web::Data::new(Shared { source: RwLock::new(Arc::new(source)), board: board.clone() });
-    let asked = shared.clone();
-    let page = Page::open(port, FILES, move |api| {
-        api.app_data(asked.clone())
-            .route("/state", web::get().to(state))
-            .route("/log", web::get().to(log))
-            .route("/press", web::post().to(press))
-            .route("/go-on", web::post().to(go_on));
+fn serve(port: u16, source: FrameSource) -> io::Result<LivePage> {
+    let board = LessonBoard::default();
+    let shared = web::Data::new(AppState { source: RwLock::new(Arc::new(source)), board: board.clone() });
+    let app_state = shared.clone();
+    let page = PageServer::open(port, ASSETS, move |api| {
+        api.app_data(app_state.clone())
+            .route("/state", web::get().to(get_state))
+            .route("/log", web::get().to(get_log))
+            .route("/press", web::post().to(press_button))
+            .route("/go-on", web::post().to(continue_lesson));
     })?;
-    Ok(LivePage { address: page.address.clone(), board, _page: page, watching: None, shared })
+    Ok(LivePage { address: page.address.clone(), board, _page: page, poll_task: None, shared })
 }
 
-async fn state(shared: web::Data<Shared>, query: web::Query<After>) -> HttpResponse {
-    let (now, board) = (unix_millis(), shared.board.shown());
+async fn get_state(shared: web::Data<AppState>, query: web::Query<StateQuery>) -> HttpResponse {
+    let (now, board) = (unix_millis(), shared.board.snapshot());
     HttpResponse::Ok().json(match &*shared.source() {
-        Source::Running(Running { watch, answers, buttons, .. }) => State {
+        FrameSource::Running(LiveCluster { watch, stats, buttons, .. }) => StateResponse {
             now,
             run: None,
-            buttons: buttons.names(),
-            story: answers.as_ref().map_or_else(Vec::new, Answers::story),
+            buttons: buttons.actions(),
+            story: stats.as_ref().map_or_else(Vec::new, ResponseStats::summary),
             board,
-            news: watch.news(query.after),
+            news: watch.frames_after(query.after),
         },
-        Source::Recorded(run) => State {
+        FrameSource::Recorded(run) => StateResponse {
             now,
             run: Some(run.id.clone()),
             buttons: Vec::new(),
@@ -229,45 +233,48 @@ async fn state(shared: web::Data<Shared>, query: web::Query<After>) -> HttpRespo
 }
 
 /// Returns the nodes' log tails. The page requests them only while the log section is expanded.
-async fn log(shared: web::Data<Shared>) -> HttpResponse {
+async fn get_log(shared: web::Data<AppState>) -> HttpResponse {
     let source = shared.source();
-    let Source::Running(Running { runtime, cluster, .. }) = &*source else {
+    let FrameSource::Running(LiveCluster { runtime, cluster, .. }) = &*source else {
         return HttpResponse::NotFound().body("a recorded run has no log");
     };
     let cluster = cluster.clone();
-    let reading = runtime.spawn(async move {
-        let answers = cluster.log_ends(LOG_ENTRIES, false).await;
-        LogTable::of(&answers.into_iter().filter_map(|(_, end)| end.ok()).collect::<Vec<_>>(), LOG_ENTRIES)
+    let task = runtime.spawn(async move {
+        let responses = cluster.log_tails(MAX_LOG_ENTRIES, false).await;
+        LogTable::from_tails(
+            &responses.into_iter().filter_map(|(_, tail)| tail.ok()).collect::<Vec<_>>(),
+            MAX_LOG_ENTRIES,
+        )
     });
-    match reading.await {
+    match task.await {
         Ok(table) => HttpResponse::Ok().json(table),
         Err(_) => HttpResponse::InternalServerError().body("the log was not read"),
     }
 }
 
-async fn press(shared: web::Data<Shared>, press: web::Json<Press>) -> HttpResponse {
+async fn press_button(shared: web::Data<AppState>, press_button: web::Json<ButtonPress>) -> HttpResponse {
     let source = shared.source();
-    let Source::Running(Running { runtime, .. }) = &*source else {
-        return HttpResponse::Ok().json(Outcome::Failed("a recorded run cannot be changed".to_owned()));
+    let FrameSource::Running(LiveCluster { runtime, .. }) = &*source else {
+        return HttpResponse::Ok().json(ButtonOutcome::Failed("a recorded run cannot be changed".to_owned()));
     };
     // Spawn on the main runtime, which owns the node connections. This also lets the action finish if the page is
     // closed.
     let source = source.clone();
-    let pressing = runtime.spawn(async move {
-        let Source::Running(Running { watch, cluster, buttons, .. }) = &*source else { return None };
-        let outcome = buttons.press(*press, cluster, watch.last().as_ref()).await;
-        if let Outcome::Done(what) = &outcome {
-            watch.tell(format!("You: {what}."));
+    let task = runtime.spawn(async move {
+        let FrameSource::Running(LiveCluster { watch, cluster, buttons, .. }) = &*source else { return None };
+        let outcome = buttons.press(*press_button, cluster, watch.last_frame().as_ref()).await;
+        if let ButtonOutcome::Done(message) = &outcome {
+            watch.add_event(format!("You: {message}."));
         }
         Some(outcome)
     });
-    match pressing.await {
+    match task.await {
         Ok(Some(outcome)) => HttpResponse::Ok().json(outcome),
         _ => HttpResponse::InternalServerError().body("it was not done"),
     }
 }
 
-async fn go_on(shared: web::Data<Shared>) -> HttpResponse {
+async fn continue_lesson(shared: web::Data<AppState>) -> HttpResponse {
     shared.board.press();
     HttpResponse::Ok().json(())
 }

@@ -9,172 +9,174 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::EventKind;
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, RaftRole};
-use image_cloud_base::time::{Moment, now, unix_millis};
+use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::frame::{Figures, Frame, Scene, Seen};
-use super::history::{News, Recent, Sentence};
-use super::request_stats::Answers;
+use super::frame::{ClusterObservation, Frame, LiveMetrics, NodeObservation};
+use super::history::{FrameBatch, FrameHistory, TimelineEvent};
+use super::request_stats::ResponseStats;
 use crate::Cluster;
-use crate::observe::{Look, NodeOverview, Observer, Overview, describe};
+use crate::observe::{NodeOverview, Observer, Overview, PollResult, describe};
 
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A page that has sent no request for this long is considered closed. Browsers throttle background pages to one
 /// request per second.
-const CLOSED_AFTER: Duration = Duration::from_secs(5);
+const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// History capacity.
-const FRAMES: usize = 125;
-const EVENTS: usize = 100;
+const MAX_FRAMES: usize = 125;
+const MAX_EVENTS: usize = 100;
 /// A node is considered live if a peer had contact with it within this window, even if this process cannot reach it.
-const JUST_HEARD_MS: u64 = 300;
+const RECENT_CONTACT_WINDOW_MS: u64 = 300;
 /// A network link is considered cut after this long without a heartbeat.
-const NOT_HEARD_MS: u64 = 1500;
+const LINK_TIMEOUT_MS: u64 = 1500;
 /// The number of polls over which job throughput is averaged.
-const RATE_LOOKS: usize = 5;
+const RATE_SAMPLES: usize = 5;
 
 /// The poller and one-minute history of a running cluster.
 #[derive(Debug, Default)]
-pub struct Watch {
-    recent: Mutex<Recent>,
-    asked: Mutex<Moment>,
+pub struct ClusterMonitor {
+    history: Mutex<FrameHistory>,
+    last_request: Mutex<MonotonicTime>,
     wake: Notify,
 }
 
-impl Watch {
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock()
+impl ClusterMonitor {
+    fn history(&self) -> MutexGuard<'_, FrameHistory> {
+        self.history.lock()
     }
 
     /// Returns the frames after `after`. Each call keeps [`run`](Self::run) polling.
-    pub fn news(&self, after: u64) -> News {
-        *self.asked.lock() = now();
+    pub fn frames_after(&self, after: u64) -> FrameBatch {
+        *self.last_request.lock() = now();
         self.wake.notify_one();
-        self.recent().after(after)
+        self.history().after(after)
     }
 
-    pub fn last(&self) -> Option<Frame> {
-        self.recent().last().cloned()
+    pub fn last_frame(&self) -> Option<Frame> {
+        self.history().last().cloned()
     }
 
     /// Adds an event with the current timestamp.
-    pub fn tell(&self, text: String) {
-        self.recent().tell([Sentence { at: unix_millis(), text }], EVENTS);
+    pub fn add_event(&self, text: String) {
+        self.history().add_events([TimelineEvent { at: unix_millis(), text }], MAX_EVENTS);
     }
 
     /// Polls the cluster while a page is open. Never returns; drop the future to stop it.
-    pub async fn run(self: Arc<Self>, cluster: Cluster, answers: Option<Answers>) {
-        let mut looker = Looker { observer: Observer::new(cluster.clone()), cluster, answers, known: Known::default() };
-        let mut ticks = tokio::time::interval(EVERY);
+    pub async fn run(self: Arc<Self>, cluster: Cluster, stats: Option<ResponseStats>) {
+        let mut poller =
+            Poller { observer: Observer::new(cluster.clone()), cluster, stats, state: PollState::default() };
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.wake.notified().await;
-            while now().since(*self.asked.lock()) < CLOSED_AFTER {
+            while now().since(*self.last_request.lock()) < PAGE_IDLE_TIMEOUT {
                 ticks.tick().await;
-                let (frame, events) = looker.look().await;
-                let mut recent = self.recent();
-                recent.tell(events, EVENTS);
-                recent.push(frame, FRAMES);
+                let (frame, events) = poller.poll().await;
+                let mut history = self.history();
+                history.add_events(events, MAX_EVENTS);
+                history.push(frame, MAX_FRAMES);
             }
         }
     }
 }
 
-struct Looker {
+struct Poller {
     observer: Observer,
     cluster: Cluster,
-    answers: Option<Answers>,
-    known: Known,
+    stats: Option<ResponseStats>,
+    state: PollState,
 }
 
 /// State carried between polls.
 #[derive(Default)]
-struct Known {
-    heard: Option<u64>,
+struct PollState {
+    last_contact: Option<u64>,
     coordinator: Option<Leadership>,
     election: Option<ElectionResult>,
     /// Recent samples of each node's completed job count.
-    done: BTreeMap<NodeId, VecDeque<(Moment, u64)>>,
-    answering: BTreeSet<NodeId>,
+    job_counts: BTreeMap<NodeId, VecDeque<(MonotonicTime, u64)>>,
+    reachable: BTreeSet<NodeId>,
 }
 
-impl Looker {
-    async fn look(&mut self) -> (Frame, Vec<Sentence>) {
-        let Look { overview, events, .. } = self.observer.look().await;
-        let (at, moment) = (unix_millis(), now());
-        let mut told: Vec<Sentence> = events
+impl Poller {
+    async fn poll(&mut self) -> (Frame, Vec<TimelineEvent>) {
+        let PollResult { overview, events, .. } = self.observer.poll().await;
+        let (timestamp, poll_time) = (unix_millis(), now());
+        let mut timeline: Vec<TimelineEvent> = events
             .iter()
-            .filter_map(|event| Some(Sentence { at: event.at_unix_ms, text: describe::told(event)? }))
+            .filter_map(|event| Some(TimelineEvent { at: event.at_unix_ms, text: describe::describe_event(event)? }))
             .collect();
-        told.extend(self.known.gone_silent(&overview).map(|text| Sentence { at, text }));
-        self.known.coordinator = overview.coordinator.or(self.known.coordinator);
+        timeline.extend(self.state.detect_unreachable(&overview).map(|text| TimelineEvent { at: timestamp, text }));
+        self.state.coordinator = overview.coordinator.or(self.state.coordinator);
         for event in events {
             if let EventKind::Elected(result) = event.what
-                && Some(result.coordinator) == self.known.coordinator
+                && Some(result.coordinator) == self.state.coordinator
             {
-                self.known.election = Some(result);
+                self.state.election = Some(result);
             }
         }
         // A restart clears the winner's event history, so fall back to the ledger's record of the election.
-        let is_explained = self.known.election.as_ref().map(|result| result.coordinator) == self.known.coordinator;
-        if overview.coordinator.is_some() && !is_explained {
+        let has_election = self.state.election.as_ref().map(|result| result.coordinator) == self.state.coordinator;
+        if overview.coordinator.is_some() && !has_election {
             let elections = self.cluster.elections().await.unwrap_or_default();
-            let found = elections.into_iter().find(|result| Some(result.coordinator) == self.known.coordinator);
-            self.known.election = found.or(self.known.election.take());
+            let election = elections.into_iter().find(|result| Some(result.coordinator) == self.state.coordinator);
+            self.state.election = election.or(self.state.election.take());
         }
         if overview.nodes.iter().any(|row| row.answers) {
-            self.known.heard = Some(at);
+            self.state.last_contact = Some(timestamp);
         }
-        let nodes: Vec<Seen> = overview.nodes.iter().map(|row| self.known.seen(row, &overview, moment)).collect();
-        let figures = match &self.answers {
-            Some(answers) => answers.figures(),
-            None => figures(&overview, &nodes),
+        let nodes: Vec<NodeObservation> =
+            overview.nodes.iter().map(|row| self.state.observe(row, &overview, poll_time)).collect();
+        let metrics = match &self.stats {
+            Some(stats) => stats.metrics(),
+            None => estimate_metrics(&overview, &nodes),
         };
-        let scene = Scene {
-            at,
-            heard: self.known.heard,
+        let observation = ClusterObservation {
+            at: timestamp,
+            heard: self.state.last_contact,
             nodes,
             coordinator: overview.coordinator,
-            last: self.known.coordinator,
-            election: self.known.election.clone(),
-            figures: Some(figures),
-            refusal: self.cluster.refusal().map(|refusal| refusal.to_string()),
+            last: self.state.coordinator,
+            election: self.state.election.clone(),
+            figures: Some(metrics),
+            refusal: self.cluster.non_retryable_error().map(|error| error.to_string()),
             problems: overview
-                .cut_off()
+                .partition_warnings()
                 .chain(overview.warnings())
-                .map(|what| what.replacen("node", "Node", 1) + ".")
+                .map(|message| message.replacen("node", "Node", 1) + ".")
                 .collect(),
         };
-        (Frame::of(scene), told)
+        (Frame::from_observation(observation), timeline)
     }
 }
 
-impl Known {
+impl PollState {
     /// Returns a message for each node that has become unreachable since the last poll.
-    fn gone_silent(&mut self, overview: &Overview) -> impl Iterator<Item = String> {
-        let answering = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
-        let before = std::mem::replace(&mut self.answering, answering);
-        let gone: Vec<NodeId> = before.difference(&self.answering).copied().collect();
-        gone.into_iter().map(|node| format!("Node {node} does not answer any more."))
+    fn detect_unreachable(&mut self, overview: &Overview) -> impl Iterator<Item = String> {
+        let reachable = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
+        let previous = std::mem::replace(&mut self.reachable, reachable);
+        let lost: Vec<NodeId> = previous.difference(&self.reachable).copied().collect();
+        lost.into_iter().map(|node| format!("Node {node} does not answer any more."))
     }
 
-    fn seen(&mut self, row: &NodeOverview, overview: &Overview, at: Moment) -> Seen {
+    fn observe(&mut self, row: &NodeOverview, overview: &Overview, poll_time: MonotonicTime) -> NodeObservation {
         let Some(status) = &row.status else {
-            let is_heard = row.last_seen_ms.is_some_and(|age| age < JUST_HEARD_MS);
-            return Seen { node: row.node, is_heard, load: None, ..Seen::default() };
+            let is_heard = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
+            return NodeObservation { node: row.node, is_heard, load: None, ..NodeObservation::default() };
         };
         // Only active members are expected to exchange heartbeats.
-        let takes_part =
+        let is_participating =
             |status: &NodeStatus| status.state == NodeState::Active && !status.stands_by && !status.is_outsider;
         let statuses = || overview.nodes.iter().filter_map(|row| row.status.as_ref());
-        let silent = status.peers.iter().filter(|peer| {
-            takes_part(status)
-                && peer.last_seen_ms.is_some_and(|age| age > NOT_HEARD_MS)
-                && statuses().any(|other| other.node == peer.node && takes_part(other))
+        let timed_out = status.peers.iter().filter(|peer| {
+            is_participating(status)
+                && peer.last_seen_ms.is_some_and(|age| age > LINK_TIMEOUT_MS)
+                && statuses().any(|other| other.node == peer.node && is_participating(other))
         });
         let cut = status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer);
         let slow = status.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0).map(|fault| fault.peer);
-        Seen {
+        NodeObservation {
             node: row.node,
             state: Some(status.state),
             is_heard: false,
@@ -183,36 +185,36 @@ impl Known {
             leads: status.role == RaftRole::Leader,
             is_without_quorum: status.without_quorum_ms.is_some(),
             load: Some(status.load),
-            jobs_per_s: self.rate(status, at),
+            jobs_per_s: self.job_rate(status, poll_time),
             term: Some(status.term),
             lag: row.lag,
-            cut: cut.chain(silent.map(|peer| peer.node)).collect(),
+            cut: cut.chain(timed_out.map(|peer| peer.node)).collect(),
             slow: slow.collect(),
         }
     }
 
-    fn rate(&mut self, status: &NodeStatus, at: Moment) -> Option<f64> {
-        let looks = self.done.entry(status.node).or_default();
+    fn job_rate(&mut self, status: &NodeStatus, poll_time: MonotonicTime) -> Option<f64> {
+        let samples = self.job_counts.entry(status.node).or_default();
         // The counter resets when a node restarts.
-        if looks.back().is_some_and(|(_, done)| *done > status.jobs_done) {
-            looks.clear();
+        if samples.back().is_some_and(|(_, count)| *count > status.jobs_done) {
+            samples.clear();
         }
-        looks.push_back((at, status.jobs_done));
-        if looks.len() > RATE_LOOKS {
-            looks.pop_front();
+        samples.push_back((poll_time, status.jobs_done));
+        if samples.len() > RATE_SAMPLES {
+            samples.pop_front();
         }
-        let (first, before) = looks.front()?;
-        let seconds = at.since(*first).as_secs_f64();
-        (seconds > 0.0).then(|| (status.jobs_done - before) as f64 / seconds)
+        let (first_time, first_count) = samples.front()?;
+        let seconds = poll_time.since(*first_time).as_secs_f64();
+        (seconds > 0.0).then(|| (status.jobs_done - first_count) as f64 / seconds)
     }
 }
 
 /// Estimates the metrics from the nodes' statuses. By Little's law, mean latency is the number of jobs in flight
 /// divided by the throughput.
-fn figures(overview: &Overview, nodes: &[Seen]) -> Figures {
+fn estimate_metrics(overview: &Overview, nodes: &[NodeObservation]) -> LiveMetrics {
     let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
-    let present: f64 = statuses.map(|status| f64::from(status.load) * f64::from(status.workers)).sum();
-    let per_s: f64 = nodes.iter().filter_map(|seen| seen.jobs_per_s).sum();
-    let typical_ms = (per_s > 0.0).then(|| present / per_s * 1000.0);
-    Figures { per_s, typical_ms, ..Figures::default() }
+    let in_flight: f64 = statuses.map(|status| f64::from(status.load) * f64::from(status.workers)).sum();
+    let per_s: f64 = nodes.iter().filter_map(|node| node.jobs_per_s).sum();
+    let mean_latency_ms = (per_s > 0.0).then(|| in_flight / per_s * 1000.0);
+    LiveMetrics { per_s, typical_ms: mean_latency_ms, ..LiveMetrics::default() }
 }

@@ -1,5 +1,5 @@
-//! Converts a recorded run to frames, which the page replays like a live cluster. [`Recorded::read`] does the I/O, and
-//! [`play`] is pure.
+//! Converts a recorded run to frames, which the page replays like a live cluster. [`RecordedRun::read`] does the I/O, and
+//! [`build_frames`] is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,24 +13,24 @@ use image_cloud_base::protocol::network_faults::LinkFault;
 use image_cloud_base::protocol::status::{Leadership, NodeState};
 use serde::Deserialize;
 
-use super::frame::{Figures, Frame, Scene, Seen};
-use super::history::{Recent, Sentence};
-use super::told_of;
+use super::frame::{ClusterObservation, Frame, LiveMetrics, NodeObservation};
+use super::history::{FrameHistory, TimelineEvent};
+use super::with_report_path;
 use crate::observe::describe;
 
-const REPORT: &str = "report.json";
-const EVENTS: &str = "events.jsonl";
+const REPORT_FILE: &str = "report.json";
+const EVENTS_FILE: &str = "events.jsonl";
 /// The supported report schema version.
 const SCHEMA_VERSION: u64 = 1;
-/// The interval between frames when there are no events. It is increased for runs that would exceed `FRAMES`.
-const STEP_MS: u64 = 250;
-const FRAMES: u64 = 4000;
+/// The interval between frames when there are no events. It is increased for runs that would exceed `MAX_FRAMES`.
+const MIN_FRAME_INTERVAL_MS: u64 = 250;
+const MAX_FRAMES: u64 = 4000;
 
 /// An error from loading a recorded run.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub enum RecordingError {
     #[error(
-        "{} has no recorded run: name a directory with {REPORT}; `demo` writes one into runs/, a tour or a lesson does not",
+        "{} has no recorded run: name a directory with {REPORT_FILE}; `demo` writes one into runs/, a tour or a lesson does not",
         .0.display()
     )]
     NotFound(PathBuf),
@@ -44,27 +44,27 @@ pub enum RunError {
 
 /// The subset of the report needed for replay.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct Report {
-    run: Run,
+pub struct RunReport {
+    run: RunInfo,
     #[serde(default)]
     story: Vec<String>,
-    nodes: Vec<Node>,
-    timeline: Vec<Second>,
+    nodes: Vec<NodeRow>,
+    timeline: Vec<TimelineSample>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-struct Run {
+struct RunInfo {
     id: String,
     started_unix_ms: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Node {
+struct NodeRow {
     node: NodeId,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Second {
+struct TimelineSample {
     t: u64,
     completed: u64,
     failed: u64,
@@ -74,160 +74,167 @@ struct Second {
 }
 
 #[derive(Clone, Debug)]
-pub struct Recorded {
+pub struct RecordedRun {
     pub id: String,
     /// The run summary.
     pub story: Vec<String>,
     /// All frames and events of the run.
-    pub recent: Recent,
+    pub recent: FrameHistory,
 }
 
-impl Recorded {
+impl RecordedRun {
     /// Loads a run directory.
     ///
     /// # Errors
     /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
-    pub fn read(directory: &Path) -> Result<Recorded, RunError> {
-        let text = |name: &str| {
+    pub fn read(directory: &Path) -> Result<RecordedRun, RecordingError> {
+        let read_file = |name: &str| {
             let path = directory.join(name);
             match fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text)),
-                Err(error) if error.kind() == ErrorKind::NotFound && name == REPORT => {
-                    Err(RunError::NotFound(directory.to_owned()))
+                Err(error) if error.kind() == ErrorKind::NotFound && name == REPORT_FILE => {
+                    Err(RecordingError::NotFound(directory.to_owned()))
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
-                    Err(RunError::Damaged { path, why: error.to_string() })
+                    Err(RecordingError::Damaged { path, why: error.to_string() })
                 }
-                Err(source) => Err(RunError::File { path, source }),
+                Err(source) => Err(RecordingError::File { path, source }),
             }
         };
-        let (path, report) = text(REPORT)?;
-        let damaged = |path: &Path, why: String| RunError::Damaged { path: path.to_owned(), why };
+        let (path, report) = read_file(REPORT_FILE)?;
+        let corrupt = |path: &Path, reason: String| RecordingError::Damaged { path: path.to_owned(), why: reason };
         let report: serde_json::Value =
-            serde_json::from_str(&report).map_err(|error| damaged(&path, error.to_string()))?;
+            serde_json::from_str(&report).map_err(|error| corrupt(&path, error.to_string()))?;
         let version = &report["schema_version"];
         if version.as_u64() != Some(SCHEMA_VERSION) {
-            return Err(RunError::OtherFormat { path, found: version.to_string() });
+            return Err(RecordingError::OtherFormat { path, found: version.to_string() });
         }
-        let report: Report = serde_json::from_value(report).map_err(|error| damaged(&path, error.to_string()))?;
-        let (path, lines) = text(EVENTS)?;
-        let event = |(number, line): (usize, &str)| {
-            serde_json::from_str(line).map_err(|error| damaged(&path, format!("line {}: {error}", number + 1)))
+        let report: RunReport = serde_json::from_value(report).map_err(|error| corrupt(&path, error.to_string()))?;
+        let (path, lines) = read_file(EVENTS_FILE)?;
+        let parse_event = |(number, line): (usize, &str)| {
+            serde_json::from_str(line).map_err(|error| corrupt(&path, format!("line {}: {error}", number + 1)))
         };
-        let events: Vec<Event> = lines.lines().enumerate().map(event).collect::<Result<_, _>>()?;
-        let recent = play(&report, events);
-        let story = told_of(report.story, directory);
-        Ok(Recorded { id: report.run.id, story, recent })
+        let events: Vec<Event> = lines.lines().enumerate().map(parse_event).collect::<Result<_, _>>()?;
+        let history = build_frames(&report, events);
+        let summary = with_report_path(report.story, directory);
+        Ok(RecordedRun { id: report.run.id, story: summary, recent: history })
     }
 }
 
 /// A node's state, reconstructed from its events so far.
 #[derive(Default)]
-struct Track {
+struct NodeReplay {
     /// The sequence number of its last event.
-    last: u64,
+    last_seq: u64,
     state: Option<NodeState>,
-    seen: Seen,
+    observation: NodeObservation,
     faults: Vec<LinkFault>,
 }
 
 /// Converts a run to frames.
-pub fn play(report: &Report, mut events: Vec<Event>) -> Recent {
+pub fn build_frames(report: &RunReport, mut events: Vec<Event>) -> FrameHistory {
     events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
-    let load_began = report.run.started_unix_ms;
-    let last = report.timeline.last().map_or(0, |second| second.t.saturating_mul(1000).saturating_add(999));
-    let load_ended = load_began.saturating_add(last);
-    let begin = events.first().map_or(load_began, |event| event.at_unix_ms.min(load_began));
-    let end = events.last().map_or(load_ended, |event| event.at_unix_ms.max(load_ended));
-    let step = STEP_MS.max((end - begin) / FRAMES);
-    let told = |event: &Event| Some(Sentence { at: event.at_unix_ms, text: describe::told(event)? });
-    let mut recent = Recent::default();
-    recent.tell(events.iter().filter_map(told), FRAMES as usize);
+    let load_start = report.run.started_unix_ms;
+    let duration_ms = report.timeline.last().map_or(0, |sample| sample.t.saturating_mul(1000).saturating_add(999));
+    let load_end = load_start.saturating_add(duration_ms);
+    let start = events.first().map_or(load_start, |event| event.at_unix_ms.min(load_start));
+    let end = events.last().map_or(load_end, |event| event.at_unix_ms.max(load_end));
+    let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
+    let describe = |event: &Event| Some(TimelineEvent { at: event.at_unix_ms, text: describe::describe_event(event)? });
+    let mut history = FrameHistory::default();
+    history.add_events(events.iter().filter_map(describe), MAX_FRAMES as usize);
     // Give each event its own frame, so that the user can step to it.
-    let happened = events.iter().filter(|event| told(event).is_some()).map(|event| event.at_unix_ms);
-    let moments: BTreeSet<u64> =
-        (begin..=end).step_by(step as usize).chain(happened.take(FRAMES as usize)).chain([end]).collect();
+    let event_times = events.iter().filter(|event| describe(event).is_some()).map(|event| event.at_unix_ms);
+    let frame_times: BTreeSet<u64> =
+        (start..=end).step_by(step as usize).chain(event_times.take(MAX_FRAMES as usize)).chain([end]).collect();
 
-    let mut nodes: BTreeMap<NodeId, Track> = report.nodes.iter().map(|row| (row.node, Track::default())).collect();
+    let mut nodes: BTreeMap<NodeId, NodeReplay> =
+        report.nodes.iter().map(|row| (row.node, NodeReplay::default())).collect();
     let (mut coordinator, mut election): (Option<Leadership>, Option<ElectionResult>) = (None, None);
     let mut remaining = &events[..];
-    for at in moments {
-        while let Some((event, later)) = remaining.split_first().filter(|(event, _)| event.at_unix_ms <= at) {
-            remaining = later;
+    for timestamp in frame_times {
+        while let Some((event, rest)) = remaining.split_first().filter(|(event, _)| event.at_unix_ms <= timestamp) {
+            remaining = rest;
             if let EventKind::Elected(result) = &event.what
                 && result.coordinator.is_later_than(coordinator)
             {
                 // A killed coordinator emits no event, so infer its failure from its successor's election.
-                if let Some(lost) =
-                    result.vacancy.filter(|lost| !result.cause.is_hand_over() && lost.node != event.node)
-                    && let Some(track) = nodes.get_mut(&lost.node)
+                if let Some(vacancy) = result
+                    .vacancy
+                    .filter(|vacancy| !result.cause.is_leadership_transfer() && vacancy.node != event.node)
+                    && let Some(replay) = nodes.get_mut(&vacancy.node)
                 {
                     // Sequence numbers reset on restart. If the node's next event does not have a higher number, the
                     // node was killed and is down until that event.
-                    let next = later.iter().find(|event| event.node == lost.node);
-                    if next.is_none_or(|next| next.seq <= track.last) {
-                        *track = Track::default();
+                    let next = rest.iter().find(|event| event.node == vacancy.node);
+                    if next.is_none_or(|next| next.seq <= replay.last_seq) {
+                        *replay = NodeReplay::default();
                     }
                 }
                 (coordinator, election) = (Some(result.coordinator), Some(result.clone()));
             }
-            nodes.entry(event.node).or_default().take(event);
+            nodes.entry(event.node).or_default().apply(event);
         }
-        let second = at.checked_sub(load_began).map(|since| since / 1000);
-        let second = second.and_then(|second| report.timeline.iter().find(|row| row.t == second));
-        let seen = |(node, track): (&NodeId, &Track)| track.seen(*node, coordinator, second);
-        recent.push(
-            Frame::of(Scene {
-                at,
-                heard: Some(at),
-                nodes: nodes.iter().map(seen).collect(),
+        let elapsed_s = timestamp.checked_sub(load_start).map(|elapsed_ms| elapsed_ms / 1000);
+        let sample = elapsed_s.and_then(|sample| report.timeline.iter().find(|row| row.t == sample));
+        let observe = |(node, replay): (&NodeId, &NodeReplay)| replay.observe(*node, coordinator, sample);
+        history.push(
+            Frame::from_observation(ClusterObservation {
+                at: timestamp,
+                heard: Some(timestamp),
+                nodes: nodes.iter().map(observe).collect(),
                 coordinator,
                 last: coordinator,
                 election: election.clone(),
-                figures: second.map(Second::figures),
+                figures: sample.map(TimelineSample::metrics),
                 refusal: None,
                 problems: Vec::new(),
             }),
             usize::MAX,
         );
     }
-    recent
+    history
 }
 
-impl Track {
-    fn take(&mut self, event: &Event) {
-        self.last = event.seq;
+impl NodeReplay {
+    fn apply(&mut self, event: &Event) {
+        self.last_seq = event.seq;
         self.state = Some(event.state);
-        self.seen.term = Some(event.term);
+        self.observation.term = Some(event.term);
         match &event.what {
             EventKind::StateChanged { to, .. } => self.state = Some(*to),
             EventKind::LinkFaults { faults } => self.faults.clone_from(faults),
-            EventKind::Elected(_) => self.seen.leads = true,
-            EventKind::CoordinatorKnown { coordinator } => self.seen.leads = coordinator.node == event.node,
-            EventKind::HandedOver { .. } => self.seen.leads = false,
+            EventKind::Elected(_) => self.observation.leads = true,
+            EventKind::CoordinatorKnown { coordinator } => self.observation.leads = coordinator.node == event.node,
+            EventKind::HandedOver { .. } => self.observation.leads = false,
             _ => {}
         }
     }
 
-    fn seen(&self, node: NodeId, coordinator: Option<Leadership>, second: Option<&Second>) -> Seen {
+    fn observe(
+        &self,
+        node: NodeId,
+        coordinator: Option<Leadership>,
+        sample: Option<&TimelineSample>,
+    ) -> NodeObservation {
         let peers = |condition: fn(&LinkFault) -> bool| {
             self.faults.iter().filter(|fault| condition(fault)).map(|fault| fault.peer).collect()
         };
-        Seen {
+        NodeObservation {
             node: Some(node),
             state: self.state,
-            leads: self.seen.leads && coordinator.is_some(),
-            jobs_per_s: second.map(|second| second.by_node.get(&node).copied().unwrap_or_default() as f64),
+            leads: self.observation.leads && coordinator.is_some(),
+            jobs_per_s: sample.map(|sample| sample.by_node.get(&node).copied().unwrap_or_default() as f64),
             cut: peers(|fault| fault.is_cut()),
             slow: peers(|fault| fault.delay_ms > 0 || fault.loss > 0.0),
-            ..self.seen.clone()
+            ..self.observation.clone()
         }
     }
 }
 
-impl Second {
-    fn figures(&self) -> Figures {
-        Figures {
+impl TimelineSample {
+    fn metrics(&self) -> LiveMetrics {
+        LiveMetrics {
             per_s: self.completed as f64,
             failed_per_s: self.failed as f64,
             typical_ms: self.p50,
@@ -239,7 +246,7 @@ impl Second {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::election::Cause;
+    use image_cloud_base::protocol::election::ElectionCause;
 
     use super::*;
 
@@ -252,7 +259,7 @@ mod tests {
             coordinator: Leadership { term: Term(term), node: NodeId(node) },
             vacancy,
             caller: None,
-            cause: if vacancy.is_some() { Cause::Silence } else { Cause::FirstStart },
+            cause: if vacancy.is_some() { ElectionCause::Silence } else { ElectionCause::FirstStart },
             standings: Vec::new(),
             campaign: None,
             votes: Vec::new(),
@@ -264,28 +271,28 @@ mod tests {
 
     /// Node 1 is killed and restarted. Node 2 keeps running but is falsely suspected because the machine is busy.
     #[test]
-    fn a_killed_node_is_away_until_its_next_event() {
+    fn killed_node_is_unreachable_until_next_event() {
         let active =
             || EventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: String::new() };
-        let lost = |node, term| Some(Leadership { term: Term(term), node: NodeId(node) });
+        let vacated = |node, term| Some(Leadership { term: Term(term), node: NodeId(node) });
         let events = vec![
             event(1, 1000, 2, active()),
             event(1, 1000, 3, active()),
             event(5, 1000, 1, elected(1, 1, None)),
-            event(2, 5000, 2, elected(2, 2, lost(1, 1))),
+            event(2, 5000, 2, elected(2, 2, vacated(1, 1))),
             event(1, 8000, 1, active()),
-            event(2, 9000, 3, elected(3, 3, lost(2, 2))),
+            event(2, 9000, 3, elected(3, 3, vacated(2, 2))),
             event(3, 9500, 2, active()),
         ];
-        let recent = play(&Report::default(), events);
-        let frames = recent.after(0).frames;
-        let words = |at: u64| -> Vec<&str> {
-            let frame = frames.iter().rev().find(|frame| frame.at <= at).unwrap();
+        let history = build_frames(&RunReport::default(), events);
+        let frames = history.after(0).frames;
+        let labels = |timestamp: u64| -> Vec<&str> {
+            let frame = frames.iter().rev().find(|frame| frame.at <= timestamp).unwrap();
             frame.nodes.iter().map(|node| node.word).collect()
         };
-        assert_eq!(words(4000), ["leads", "active", "active"]);
-        assert_eq!(words(5000), ["no answer", "leads", "active"]);
-        assert_eq!(words(8000), ["active", "leads", "active"]);
-        assert_eq!(words(9000), ["active", "active", "leads"]);
+        assert_eq!(labels(4000), ["leads", "active", "active"]);
+        assert_eq!(labels(5000), ["no answer", "leads", "active"]);
+        assert_eq!(labels(8000), ["active", "leads", "active"]);
+        assert_eq!(labels(9000), ["active", "active", "leads"]);
     }
 }

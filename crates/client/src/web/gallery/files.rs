@@ -7,39 +7,39 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use image_cloud_image::{Limits, begins_locked};
+use image_cloud_image::{Limits, has_sealed_prefix};
 use parking_lot::Mutex;
 
 use crate::SealedFile;
 
 /// The maximum number of sealed images returned. The newest take priority.
-const MOST: usize = 2_000;
+const MAX_SEALED_FILES: usize = 2_000;
 
 /// The maximum number of files inspected.
-const MOST_FILES: usize = 20_000;
+const MAX_SCANNED_FILES: usize = 20_000;
 
 /// The number of leading bytes needed to recognize a sealed image.
-const BEGINNING: u64 = 64;
+const SIGNATURE_BYTES: u64 = 64;
 
 /// A caching scanner for one directory.
-pub struct Files {
+pub struct DirectoryScanner {
     directory: PathBuf,
     limits: Limits,
     /// Scan results by path, so that unchanged files are not reread on every poll.
-    cache: Mutex<BTreeMap<PathBuf, Known>>,
+    cache: Mutex<BTreeMap<PathBuf, CachedFile>>,
 }
 
 /// The scan result for one file. Only the header of a sealed image is cached.
 #[derive(Clone)]
-struct Known {
-    bytes: u64,
-    changed: SystemTime,
-    locked: Option<SealedFile>,
+struct CachedFile {
+    size: u64,
+    modified: SystemTime,
+    sealed: Option<SealedFile>,
 }
 
-impl Files {
-    pub fn new(directory: PathBuf, limits: Limits) -> Files {
-        Files { directory, limits, cache: Mutex::default() }
+impl DirectoryScanner {
+    pub fn new(directory: PathBuf, limits: Limits) -> DirectoryScanner {
+        DirectoryScanner { directory, limits, cache: Mutex::default() }
     }
 
     pub fn directory(&self) -> &Path {
@@ -48,38 +48,39 @@ impl Files {
 
     /// Returns the sealed images and their paths, newest first. Copies re-encoded by other software are not detected,
     /// since that would require decoding every image.
-    pub fn locked(&self) -> io::Result<Vec<(PathBuf, SealedFile)>> {
+    pub fn sealed_files(&self) -> io::Result<Vec<(PathBuf, SealedFile)>> {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = fs::read_dir(&self.directory)?
             .filter_map(|entry| {
                 let path = entry.ok()?.path();
-                let there = fs::metadata(&path).ok().filter(Metadata::is_file)?;
-                Some((there.modified().ok()?, there.len(), path))
+                let metadata = fs::metadata(&path).ok().filter(Metadata::is_file)?;
+                Some((metadata.modified().ok()?, metadata.len(), path))
             })
-            .filter(|(_, bytes, _)| *bytes <= self.limits.file_bytes())
+            .filter(|(_, size, _)| *size <= self.limits.max_file_bytes())
             .collect();
-        files.sort_by(|one, other| other.cmp(one));
-        files.truncate(MOST_FILES);
+        files.sort_by(|a, b| b.cmp(a));
+        files.truncate(MAX_SCANNED_FILES);
         let mut cache = self.cache.lock();
-        let before = std::mem::take(&mut *cache);
-        for (changed, bytes, path) in &files {
-            let same = before.get(path).filter(|known| (known.bytes, known.changed) == (*bytes, *changed));
-            let locked = || header_of(path, &self.limits);
-            let known = same.cloned().unwrap_or_else(|| Known { bytes: *bytes, changed: *changed, locked: locked() });
-            cache.insert(path.clone(), known);
+        let previous = std::mem::take(&mut *cache);
+        for (modified, size, path) in &files {
+            let unchanged = previous.get(path).filter(|cached| (cached.size, cached.modified) == (*size, *modified));
+            let load = || read_header(path, &self.limits);
+            let cached =
+                unchanged.cloned().unwrap_or_else(|| CachedFile { size: *size, modified: *modified, sealed: load() });
+            cache.insert(path.clone(), cached);
         }
-        let found =
-            files.into_iter().filter_map(|(_, _, path)| Some((path.clone(), cache.get(&path)?.locked.clone()?)));
-        Ok(found.take(MOST).collect())
+        let sealed_files =
+            files.into_iter().filter_map(|(_, _, path)| Some((path.clone(), cache.get(&path)?.sealed.clone()?)));
+        Ok(sealed_files.take(MAX_SEALED_FILES).collect())
     }
 }
 
 /// Returns `None` if the file is unreadable or is not a sealed image.
-fn header_of(path: &Path, limits: &Limits) -> Option<SealedFile> {
-    let mut beginning = Vec::new();
-    File::open(path).ok()?.take(BEGINNING).read_to_end(&mut beginning).ok()?;
-    if !begins_locked(&beginning) {
+fn read_header(path: &Path, limits: &Limits) -> Option<SealedFile> {
+    let mut prefix = Vec::new();
+    File::open(path).ok()?.take(SIGNATURE_BYTES).read_to_end(&mut prefix).ok()?;
+    if !has_sealed_prefix(&prefix) {
         return None;
     }
-    let locked = SealedFile::of(fs::read(path).ok()?.into(), limits.clone()).ok()?;
-    Some(SealedFile { bytes: Bytes::new(), ..locked })
+    let sealed = SealedFile::parse(fs::read(path).ok()?.into(), limits.clone()).ok()?;
+    Some(SealedFile { bytes: Bytes::new(), ..sealed })
 }

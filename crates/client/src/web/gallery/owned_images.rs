@@ -6,40 +6,40 @@ use std::path::PathBuf;
 use actix_web::web::{Data, Json, Query};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Right};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-use super::{Answered, Gallery, changed, refused, shown};
-use crate::api::fresh_id;
-use crate::keystore::{KeptPicture, OriginalHash};
-use crate::sharing::{OwnLink, PeopleError};
+use super::{Gallery, JsonResult, api_error, display_name, modified_at};
+use crate::api::new_request_id;
+use crate::keystore::{CatalogEntry, OriginalHash};
+use crate::sharing::{DecryptedShareLink, SharingError};
 
 /// The number of recent audit entries searched for views.
-const ENTRIES: u64 = 100;
+const MAX_AUDIT_ENTRIES: u64 = 100;
 
 /// The gallery card for an image that the user owns.
 #[derive(Serialize)]
-pub struct Own {
+pub struct OwnedImageCard {
     image: ImageId,
     name: Option<String>,
     /// The sealed file's name, if it still exists.
     file: Option<String>,
     albums: Vec<String>,
-    changed: Option<Date>,
-    expires: Option<Date>,
+    changed: Option<UnixMillis>,
+    expires: Option<UnixMillis>,
     /// All images sealed from the same original: one for registered users and one per share link.
-    locked: Vec<Locked>,
-    readers: Vec<Reader>,
+    locked: Vec<SealedVersion>,
+    readers: Vec<Recipient>,
 }
 
 #[derive(Serialize)]
-struct Locked {
+struct SealedVersion {
     image: ImageId,
     entries: u64,
 }
 
 #[derive(Serialize)]
-struct Reader {
+struct Recipient {
     id: UserId,
     name: String,
     image: ImageId,
@@ -51,125 +51,133 @@ struct Reader {
 }
 
 /// Lists the user's own images.
-pub async fn own(gallery: Data<Gallery>) -> Answered<Vec<Own>> {
-    let person = &gallery.person;
-    let images = person.images(&gallery.limits).await.map_err(refused)?;
-    let names = person.names(images.iter().flat_map(|image| image.rights.keys().copied())).await.map_err(refused)?;
-    let links = links(&gallery).await?;
-    let mut kept: BTreeMap<ImageId, KeptPicture> = BTreeMap::new();
-    let mut places: BTreeMap<ImageId, PathBuf> = BTreeMap::new();
-    for picture in person.identity.pictures().map_err(refused)? {
-        places.extend(picture.file.clone().filter(|path| path.is_file()).map(|path| (picture.image, path)));
-        kept.insert(picture.image, picture);
+pub async fn list_owned(gallery: Data<Gallery>) -> JsonResult<Vec<OwnedImageCard>> {
+    let session = &gallery.session;
+    let images = session.images(&gallery.limits).await.map_err(api_error)?;
+    let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await.map_err(api_error)?;
+    let links = share_links(&gallery).await?;
+    let mut catalog: BTreeMap<ImageId, CatalogEntry> = BTreeMap::new();
+    let mut paths: BTreeMap<ImageId, PathBuf> = BTreeMap::new();
+    for entry in session.identity.catalog_entries().map_err(api_error)? {
+        paths.extend(entry.file.clone().filter(|path| path.is_file()).map(|path| (entry.image, path)));
+        catalog.insert(entry.image, entry);
     }
-    places.extend(gallery.locked().await?.into_iter().map(|(path, file)| (file.image, path)));
-    let albums = person.identity.albums().map_err(refused)?;
-    let albums = |image| {
-        let having = albums.iter().filter(|album| album.pictures.contains(&image));
-        having.map(|album| album.name.clone()).collect()
+    paths.extend(gallery.sealed_files().await?.into_iter().map(|(path, file)| (file.image, path)));
+    let albums = session.identity.albums().map_err(api_error)?;
+    let album_names = |image| {
+        let containing = albums.iter().filter(|album| album.pictures.contains(&image));
+        containing.map(|album| album.name.clone()).collect()
     };
     let cards = images.into_iter().map(|image| {
-        let (place, kept) = (places.get(&image.image), kept.get(&image.image));
-        let reader = |(user, right): (&UserId, &Right)| {
+        let (file_path, entry) = (paths.get(&image.image), catalog.get(&image.image));
+        let to_recipient = |(user, right): (&UserId, &Right)| {
             let link = links.iter().find(|link| link.id == *user);
-            let is_link = kept.is_some_and(|kept| kept.link.is_some());
+            let is_link = entry.is_some_and(|entry| entry.link.is_some());
             let url = link.and_then(|link| link.url.clone());
-            Reader { id: *user, name: names.of(*user), image: image.image, right: *right, is_link, url }
+            Recipient { id: *user, name: names.display_name(*user), image: image.image, right: *right, is_link, url }
         };
-        let card = Own {
+        let card = OwnedImageCard {
             image: image.image,
-            name: kept.map(|kept| kept.name.clone()),
-            file: place.map(|path| shown(path)),
-            albums: albums(image.image),
-            changed: place.and_then(|path| changed(path)),
+            name: entry.map(|entry| entry.name.clone()),
+            file: file_path.map(|path| display_name(path)),
+            albums: album_names(image.image),
+            changed: file_path.and_then(|path| modified_at(path)),
             expires: image.expires,
-            locked: vec![Locked { image: image.image, entries: image.entries }],
-            readers: image.rights.iter().map(reader).collect(),
+            locked: vec![SealedVersion { image: image.image, entries: image.entries }],
+            readers: image.rights.iter().map(to_recipient).collect(),
         };
-        let is_for_link = kept.is_some_and(|kept| kept.link.is_some());
-        (card, kept.and_then(|kept| kept.original.clone()), is_for_link)
+        let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
+        (card, entry.and_then(|entry| entry.original.clone()), is_for_link)
     });
-    Ok(Json(join(cards.collect())))
+    Ok(Json(merge_cards(cards.collect())))
 }
 
 /// Merges each share link's card into the card with the same original.
-fn join(mut cards: Vec<(Own, Option<OriginalHash>, bool)>) -> Vec<Own> {
+fn merge_cards(mut cards: Vec<(OwnedImageCard, Option<OriginalHash>, bool)>) -> Vec<OwnedImageCard> {
     cards.sort_by_key(|(_, _, is_for_link)| *is_for_link);
-    let mut places: BTreeMap<OriginalHash, usize> = BTreeMap::new();
-    let mut joined: Vec<Own> = Vec::new();
+    let mut index_by_original: BTreeMap<OriginalHash, usize> = BTreeMap::new();
+    let mut merged: Vec<OwnedImageCard> = Vec::new();
     for (card, original, is_for_link) in cards {
-        if let Some(place) = original.as_ref().filter(|_| is_for_link).and_then(|original| places.get(original)) {
-            joined[*place].locked.extend(card.locked);
-            joined[*place].readers.extend(card.readers);
+        if let Some(index) =
+            original.as_ref().filter(|_| is_for_link).and_then(|original| index_by_original.get(original))
+        {
+            merged[*index].locked.extend(card.locked);
+            merged[*index].readers.extend(card.readers);
             continue;
         }
-        original.map(|original| places.entry(original).or_insert(joined.len()));
-        joined.push(card);
+        original.map(|original| index_by_original.entry(original).or_insert(merged.len()));
+        merged.push(card);
     }
-    joined
+    merged
 }
 
-async fn links(gallery: &Gallery) -> Result<Vec<OwnLink>, actix_web::Error> {
-    if !gallery.person.about.keeps_pictures {
+async fn share_links(gallery: &Gallery) -> Result<Vec<DecryptedShareLink>, actix_web::Error> {
+    if !gallery.session.about.keeps_pictures {
         return Ok(Vec::new());
     }
-    gallery.person.links().await.map_err(refused)
+    gallery.session.share_links().await.map_err(api_error)
 }
 
 #[derive(Deserialize)]
-pub struct About {
+pub struct HistoryQuery {
     image: ImageId,
     entries: u64,
 }
 
 #[derive(Serialize)]
-pub struct View {
+pub struct ViewRecord {
     who: String,
-    at: Date,
+    at: UnixMillis,
     /// The number of views leased, or `None` for a single online view.
     leased: Option<u64>,
 }
 
 /// Lists the views of one of the user's images, newest first.
-pub async fn views(gallery: Data<Gallery>, Query(about): Query<About>) -> Answered<Vec<View>> {
-    let (person, file) = (&gallery.person, gallery.header(about.image).await?);
-    let after = file.look(about.entries.saturating_sub(ENTRIES));
-    let look = person.cluster.look(person.signer(), fresh_id(), &after).await.map_err(refused)?;
-    let audit = look.owned.ok_or_else(|| refused(PeopleError::NotTheOwner))?.audit;
-    let names = person.names(audit.iter().map(|entry| entry.by)).await.map_err(refused)?;
-    let view = |entry: &AuditEntry| {
+pub async fn view_history(gallery: Data<Gallery>, Query(query): Query<HistoryQuery>) -> JsonResult<Vec<ViewRecord>> {
+    let (session, file) = (&gallery.session, gallery.load_header(query.image).await?);
+    let request = file.rights_query(query.entries.saturating_sub(MAX_AUDIT_ENTRIES));
+    let info = session.cluster.query_rights(session.signer(), new_request_id(), &request).await.map_err(api_error)?;
+    let audit = info.owned.ok_or_else(|| api_error(SharingError::NotTheOwner))?.audit;
+    let names = session.names(audit.iter().map(|entry| entry.by)).await.map_err(api_error)?;
+    let to_record = |entry: &AuditEntry| {
         let leased = match entry.action {
             ImageAction::View => None,
             ImageAction::Lease { views, .. } => Some(views),
             _ => return None,
         };
-        Some(View { who: names.of(entry.by), at: entry.at, leased })
+        Some(ViewRecord { who: names.display_name(entry.by), at: entry.at, leased })
     };
-    Ok(Json(audit.iter().rev().filter_map(view).collect()))
+    Ok(Json(audit.iter().rev().filter_map(to_record).collect()))
 }
 
 #[derive(Deserialize)]
-pub struct OfReader {
+pub struct RecipientQuery {
     image: ImageId,
     reader: UserId,
 }
 
 /// Revokes a recipient's remaining views of an image. A share link that contains only this image is closed.
-pub async fn take_back(gallery: Data<Gallery>, Query(OfReader { image, reader }): Query<OfReader>) -> Answered<()> {
-    let person = &gallery.person;
-    let links = links(&gallery).await?;
-    if let Some(link) = links.iter().find(|link| link.id == reader && link.rights.len() == 1) {
-        person.cluster.close_link(person.signer(), link.number).await.map_err(refused)?;
+pub async fn revoke_views(
+    gallery: Data<Gallery>,
+    Query(RecipientQuery { image, reader: recipient }): Query<RecipientQuery>,
+) -> JsonResult<()> {
+    let session = &gallery.session;
+    let links = share_links(&gallery).await?;
+    if let Some(link) = links.iter().find(|link| link.id == recipient && link.rights.len() == 1) {
+        session.cluster.revoke_share_link(session.signer(), link.number).await.map_err(api_error)?;
         return Ok(Json(()));
     }
-    let file = gallery.header(image).await?;
-    let revoke = ImageAction::Revoke { user: reader };
-    person.act(&file, revoke, fresh_id()).await.map(|_| Json(())).map_err(refused)
+    let file = gallery.load_header(image).await?;
+    let revoke = ImageAction::Revoke { user: recipient };
+    session.act(&file, revoke, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }
 
 /// Grants a recipient one more view.
-pub async fn give(gallery: Data<Gallery>, Query(OfReader { image, reader }): Query<OfReader>) -> Answered<()> {
-    let file = gallery.header(image).await?;
-    let grant = ImageAction::Grant { user: reader, views: 1 };
-    gallery.person.act(&file, grant, fresh_id()).await.map(|_| Json(())).map_err(refused)
+pub async fn grant_view(
+    gallery: Data<Gallery>,
+    Query(RecipientQuery { image, reader: recipient }): Query<RecipientQuery>,
+) -> JsonResult<()> {
+    let file = gallery.load_header(image).await?;
+    let grant = ImageAction::Grant { user: recipient, views: 1 };
+    gallery.session.act(&file, grant, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }

@@ -4,54 +4,63 @@ use std::sync::Arc;
 
 use actix_web::web::{self, Data, Json, Query};
 use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::inbox::Matter;
-use image_cloud_image::Preview;
+use image_cloud_base::protocol::inbox::InboxItemKind;
+use image_cloud_image::PreviewKind;
 use serde::Deserialize;
 
-use super::{Answered, Gallery, refused};
-use crate::sharing::Glimpse;
+use super::{Gallery, JsonResult, api_error};
+use crate::sharing::PreviewMetadata;
 
 #[derive(Deserialize)]
-pub struct Of {
+pub struct ImageQuery {
     image: ImageId,
 }
 
 /// Returns the cached preview of a downloaded image.
-pub async fn of_picture(gallery: Data<Gallery>, Query(Of { image }): Query<Of>) -> Json<Glimpse> {
-    Json(gallery.person.identity.glimpse(image).unwrap_or_default())
+pub async fn received_preview(
+    gallery: Data<Gallery>,
+    Query(ImageQuery { image }): Query<ImageQuery>,
+) -> Json<PreviewMetadata> {
+    Json(gallery.session.identity.preview_metadata(image).unwrap_or_default())
 }
 
 #[derive(Deserialize)]
-pub struct OfLetter {
+pub struct OfferQuery {
     letter: u64,
 }
 
 /// Returns the preview of an offered image.
-pub async fn of_offer(gallery: Data<Gallery>, Query(OfLetter { letter }): Query<OfLetter>) -> Answered<Glimpse> {
-    let person = &gallery.person;
-    let letter = person.letter(letter).await.map_err(refused)?.letter;
-    let (Matter::Offer { bytes, .. }, Some(kept)) = (&letter.matter, &letter.kept) else {
-        return Ok(Json(Glimpse::default()));
+pub async fn offer_preview(
+    gallery: Data<Gallery>,
+    Query(OfferQuery { letter: number }): Query<OfferQuery>,
+) -> JsonResult<PreviewMetadata> {
+    let session = &gallery.session;
+    let item = session.inbox_item(number).await.map_err(api_error)?.letter;
+    let (InboxItemKind::Offer { bytes, .. }, Some(blob)) = (&item.matter, &item.kept) else {
+        return Ok(Json(PreviewMetadata::default()));
     };
-    let glimpse = person.glimpse(letter.number, letter.image, *bytes, kept).await.map_err(refused)?;
-    Ok(Json(glimpse.unwrap_or_default()))
+    let metadata = session.fetch_preview_metadata(item.number, item.image, *bytes, blob).await.map_err(api_error)?;
+    Ok(Json(metadata.unwrap_or_default()))
 }
 
 /// Returns the preview of one of the user's own images, generating and caching it on first use.
-pub async fn of_own(gallery: Data<Gallery>, Query(Of { image }): Query<Of>) -> Answered<Glimpse> {
-    let person = &gallery.person;
-    if let Some(known) = person.identity.own_preview(image) {
-        return Ok(Json(known));
+pub async fn owned_preview(
+    gallery: Data<Gallery>,
+    Query(ImageQuery { image }): Query<ImageQuery>,
+) -> JsonResult<PreviewMetadata> {
+    let session = &gallery.session;
+    if let Some(cached) = session.identity.owner_preview(image) {
+        return Ok(Json(cached));
     }
     // Decode one image at a time, since each takes a CPU core and memory for the full bitmap.
-    let _turn = gallery.drawing.lock().await;
-    let original = gallery.open_own(image).await?;
+    let _guard = gallery.preview_lock.lock().await;
+    let original = gallery.open_as_owner(image).await?;
     let shared: Arc<Gallery> = gallery.clone().into_inner();
-    let made = web::block(move || {
-        let glimpse = Glimpse::default().with_preview(&original, Preview::Sharp, &shared.limits);
+    let task = web::block(move || {
+        let metadata = PreviewMetadata::default().with_preview(&original, PreviewKind::Sharp, &shared.limits);
         // Best effort: if caching fails, the preview is regenerated on the next page load.
-        let _ = shared.person.identity.keep_own_preview(image, &glimpse);
-        glimpse
+        let _ = shared.session.identity.save_owner_preview(image, &metadata);
+        metadata
     });
-    Ok(Json(made.await?))
+    Ok(Json(task.await?))
 }

@@ -10,27 +10,27 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::sharing::parse_rights;
-use image_cloud_image::seal::file_name;
-use image_cloud_image::{Preview, begins_locked, damage};
+use image_cloud_image::seal::sanitize_name;
+use image_cloud_image::{PreviewKind, detect_corruption, has_sealed_prefix};
 use serde::{Deserialize, Serialize};
 
-use super::{Answered, Gallery, refused, shown};
+use super::{Gallery, JsonResult, api_error, display_name};
 use crate::SealedFile;
-use crate::keystore::{KeptPicture, OriginalHash};
-use crate::sharing::output_file::{Sink, locked_name};
-use crate::sharing::{Glimpse, Sharing};
+use crate::keystore::{CatalogEntry, OriginalHash};
+use crate::sharing::output_file::{Sink, default_sealed_name};
+use crate::sharing::{PreviewMetadata, ShareOptions};
 
 #[derive(Deserialize)]
-pub struct NewPicture {
+pub struct SealQuery {
     name: String,
     /// Recipients and view quotas, e.g. `bob=3,carol=1`. Empty for an owner-only image.
     to: String,
     /// The kind of preview that recipients see before opening the image, if any.
-    preview: Option<Preview>,
+    preview: Option<PreviewKind>,
 }
 
 #[derive(Serialize)]
-pub struct Locked {
+pub struct SealResponse {
     file: String,
     /// Whether the image was offered to every recipient.
     is_offered: bool,
@@ -38,78 +38,89 @@ pub struct Locked {
 }
 
 /// Seals an image if necessary, saves it in the gallery directory and offers it to its recipients, like `client share`.
-pub async fn lock(gallery: Data<Gallery>, Query(new): Query<NewPicture>, picture: Bytes) -> Answered<Locked> {
-    let (person, name) = (&gallery.person, file_name(&new.name));
-    let to = if new.to.is_empty() { Vec::new() } else { parse_rights(&new.to).map_err(refused)? };
+pub async fn seal_and_offer(
+    gallery: Data<Gallery>,
+    Query(query): Query<SealQuery>,
+    upload: Bytes,
+) -> JsonResult<SealResponse> {
+    let (session, name) = (&gallery.session, sanitize_name(&query.name));
+    let quotas = if query.to.is_empty() { Vec::new() } else { parse_rights(&query.to).map_err(api_error)? };
     // Validate the recipients before sealing.
-    let readers = person.readers(&to).await.map_err(refused)?;
-    let original = (!begins_locked(&picture)).then(|| OriginalHash::of(&picture));
-    let warning = damage(&picture).map(|damage| format!("{damage}; it was locked as it is"));
-    let glimpse = Glimpse { name: Some(name.clone()), ..Glimpse::default() };
-    let glimpse = match new.preview.filter(|_| original.is_some()) {
-        None => glimpse,
+    let recipients = session.resolve_recipients(&quotas).await.map_err(api_error)?;
+    let original = (!has_sealed_prefix(&upload)).then(|| OriginalHash::from_bytes(&upload));
+    let warning = detect_corruption(&upload).map(|damage| format!("{damage}; it was locked as it is"));
+    let metadata = PreviewMetadata { name: Some(name.clone()), ..PreviewMetadata::default() };
+    let metadata = match query.preview.filter(|_| original.is_some()) {
+        None => metadata,
         Some(kind) => {
-            let (picture, limits) = (picture.clone(), gallery.limits.clone());
-            web::block(move || glimpse.with_preview(&picture, kind, &limits)).await?
+            let (upload, limits) = (upload.clone(), gallery.limits.clone());
+            web::block(move || metadata.with_preview(&upload, kind, &limits)).await?
         }
     };
-    let file = locked(&gallery, &name, picture, to, &readers).await?;
+    let file = seal_or_grant(&gallery, &name, upload, quotas, &recipients).await?;
     // A previously sealed image keeps its name and path.
-    let kept = person.identity.picture(file.image).ok().flatten();
-    let is_same = |path: &PathBuf| fs::read(path).is_ok_and(|there| there == file.bytes);
-    let (name, there) = kept.map_or((name, None), |kept| (kept.name, kept.file.filter(is_same)));
-    let path = match there {
+    let entry = session.identity.catalog_entry(file.image).ok().flatten();
+    let has_same_contents = |path: &PathBuf| fs::read(path).is_ok_and(|contents| contents == file.bytes);
+    let (name, existing_path) = entry.map_or((name, None), |entry| (entry.name, entry.file.filter(has_same_contents)));
+    let path = match existing_path {
         Some(path) => Some(path),
         None => {
-            let place = Sink::Numbered(gallery.files.directory().join(locked_name(Path::new(&name))));
-            let place = place.write(&file.bytes).map_err(refused)?;
-            place.file().and_then(|path| std::path::absolute(path).ok())
+            let sink = Sink::Numbered(gallery.scanner.directory().join(default_sealed_name(Path::new(&name))));
+            let sink = sink.write(&file.bytes).map_err(api_error)?;
+            sink.file().and_then(|path| std::path::absolute(path).ok())
         }
     };
-    let shown = path.as_deref().map(shown).unwrap_or_default();
-    person.identity.keep(&KeptPicture { original, ..file.to_keep(name, path) }).map_err(refused)?;
+    let display_name = path.as_deref().map(display_name).unwrap_or_default();
+    session
+        .identity
+        .save_catalog_entry(&CatalogEntry { original, ..file.to_catalog_entry(name, path) })
+        .map_err(api_error)?;
     // A failed offer is only a warning: the image is already sealed, and an error would prompt the user to seal it
     // again. If the blob upload fails, the image is served from this machine.
-    let copy = if readers.is_empty() { Ok(None) } else { person.keep(&file, &glimpse).await };
-    let not_kept = copy.as_ref().err().map(|error| {
+    let blob = if recipients.is_empty() { Ok(None) } else { session.upload_blob(&file, &metadata).await };
+    let upload_warning = blob.as_ref().err().map(|error| {
         format!("the cluster keeps no copy ({error}): your readers can fetch it only while this page is open")
     });
-    let copy = copy.ok().flatten();
-    let offers = stream::iter(readers.into_keys()).then(async |reader| {
-        let offered =
-            async { person.offer_copy(&file, &person.known(&reader.to_string()).await?, copy.as_ref()).await };
-        offered.await.err()
+    let blob = blob.ok().flatten();
+    let offers = stream::iter(recipients.into_keys()).then(async |recipient| {
+        let offer = async {
+            session.offer_with_blob(&file, &session.get_user(&recipient.to_string()).await?, blob.as_ref()).await
+        };
+        offer.await.err()
     });
-    let failed: Vec<String> = offers
+    let offer_warnings: Vec<String> = offers
         .filter_map(async |error| error)
-        .map(|error| format!("it was not offered ({error}): drop {shown} here later"))
+        .map(|error| format!("it was not offered ({error}): drop {display_name} here later"))
         .collect()
         .await;
-    let (is_offered, warnings) =
-        (failed.is_empty(), warning.into_iter().chain(not_kept).chain(failed).collect::<Vec<_>>());
+    let (is_offered, warnings) = (
+        offer_warnings.is_empty(),
+        warning.into_iter().chain(upload_warning).chain(offer_warnings).collect::<Vec<_>>(),
+    );
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-    Ok(Json(Locked { file: shown, is_offered, warning }))
+    Ok(Json(SealResponse { file: display_name, is_offered, warning }))
 }
 
 /// Seals an image for its recipients or, if it is already sealed, sets their quotas.
-async fn locked(
+async fn seal_or_grant(
     gallery: &Gallery,
     name: &str,
-    picture: Bytes,
-    to: Vec<(String, u64)>,
-    readers: &BTreeMap<UserId, u64>,
+    upload: Bytes,
+    quotas: Vec<(String, u64)>,
+    recipients: &BTreeMap<UserId, u64>,
 ) -> Result<SealedFile, Error> {
-    let person = &gallery.person;
-    if let Ok(file) = SealedFile::of(picture.clone(), gallery.limits.clone()) {
-        if readers.is_empty() {
-            let there = gallery.files.directory().display();
-            let why = format!("it is locked already. To open it, put it into {there}; to share it, name its readers");
-            return Err(refused(why));
+    let session = &gallery.session;
+    if let Ok(file) = SealedFile::parse(upload.clone(), gallery.limits.clone()) {
+        if recipients.is_empty() {
+            let directory = gallery.scanner.directory().display();
+            let message =
+                format!("it is locked already. To open it, put it into {directory}; to share it, name its readers");
+            return Err(api_error(message));
         }
-        person.allow(&file, readers).await.map_err(refused)?;
+        session.set_quotas(&file, recipients).await.map_err(api_error)?;
         return Ok(file);
     }
-    let (sharing, limits) = (Sharing { to, ..Sharing::default() }, &gallery.limits);
-    let sealed = person.lock_here((name, &picture), readers, &sharing, limits).await.map_err(refused)?;
-    SealedFile::of(sealed, limits.clone()).map_err(refused)
+    let (options, limits) = (ShareOptions { to: quotas, ..ShareOptions::default() }, &gallery.limits);
+    let sealed = session.seal_locally((name, &upload), recipients, &options, limits).await.map_err(api_error)?;
+    SealedFile::parse(sealed, limits.clone()).map_err(api_error)
 }

@@ -6,19 +6,19 @@ use actix_web::error::ErrorBadRequest;
 use actix_web::web::{self, Data, Json, Query};
 use bytes::Bytes;
 use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::share_links::MOST_PICTURES;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::share_links::MAX_IMAGES_PER_LINK;
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use serde::Deserialize;
 
-use super::{Answered, Gallery, refused};
-use crate::sharing::{LinkTo, MadeLink, SentCopy};
+use super::{Gallery, JsonResult, api_error};
+use crate::sharing::{CreatedShareLink, Rendition, ShareLinkOptions};
 
 /// The total size of staged renditions above which the oldest are evicted.
-const MOST_BYTES: usize = 512 << 20;
+const MAX_STAGED_BYTES: usize = 512 << 20;
 
 #[derive(Deserialize)]
-pub struct Source {
+pub struct RenditionSource {
     /// One of the user's sealed images. If absent, the request body is the original.
     image: Option<ImageId>,
     #[serde(default)]
@@ -26,30 +26,36 @@ pub struct Source {
 }
 
 /// Stages a rendition for the next share link and returns its number.
-pub async fn copy(gallery: Data<Gallery>, Query(source): Query<Source>, picture: Bytes) -> Answered<u64> {
+pub async fn stage_rendition(
+    gallery: Data<Gallery>,
+    Query(source): Query<RenditionSource>,
+    body: Bytes,
+) -> JsonResult<u64> {
     let (original, name) = match source.image {
-        None => (picture, source.name),
+        None => (body, source.name),
         Some(image) => {
-            let kept = gallery.person.identity.picture(image).map_err(refused)?;
-            let original = gallery.open_own(image).await?;
-            (original.into(), kept.map_or(source.name, |kept| kept.name))
+            let entry = gallery.session.identity.catalog_entry(image).map_err(api_error)?;
+            let original = gallery.open_as_owner(image).await?;
+            (original.into(), entry.map_or(source.name, |entry| entry.name))
         }
     };
     let limits = gallery.limits.clone();
-    let copy = web::block(move || SentCopy::of(&name, original, false, &limits)).await?.map_err(refused)?;
-    let number = gallery.next_copy.fetch_add(1, Ordering::Relaxed);
-    let mut copies = gallery.copies.lock();
+    let rendition =
+        web::block(move || Rendition::from_original(&name, original, false, &limits)).await?.map_err(api_error)?;
+    let number = gallery.next_rendition_id.fetch_add(1, Ordering::Relaxed);
+    let mut staged = gallery.staged_renditions.lock();
     // Evict renditions left by a page that was closed before it created its link.
-    while copies.len() >= MOST_PICTURES || copies.values().map(SentCopy::size).sum::<usize>() > MOST_BYTES {
-        copies.pop_first();
+    while staged.len() >= MAX_IMAGES_PER_LINK || staged.values().map(Rendition::size).sum::<usize>() > MAX_STAGED_BYTES
+    {
+        staged.pop_first();
     }
-    copies.insert(number, copy);
+    staged.insert(number, rendition);
     Ok(Json(number))
 }
 
 #[derive(Deserialize)]
-pub struct NewLink {
-    /// Rendition numbers returned by [`copy`].
+pub struct CreateLinkRequest {
+    /// Rendition numbers returned by [`stage_rendition`].
     copies: Vec<u64>,
     name: String,
     views: Option<u64>,
@@ -57,17 +63,21 @@ pub struct NewLink {
 }
 
 /// Creates a share link from staged renditions.
-pub async fn make(gallery: Data<Gallery>, Json(new): Json<NewLink>) -> Answered<MadeLink> {
-    let copies: Option<Vec<SentCopy>> = {
-        let there = gallery.copies.lock();
-        new.copies.iter().map(|number| there.get(number).cloned()).collect()
+pub async fn create_link(
+    gallery: Data<Gallery>,
+    Json(request): Json<CreateLinkRequest>,
+) -> JsonResult<CreatedShareLink> {
+    let renditions: Option<Vec<Rendition>> = {
+        let staged = gallery.staged_renditions.lock();
+        request.copies.iter().map(|number| staged.get(number).cloned()).collect()
     };
-    let copies = copies.filter(|copies| !copies.is_empty());
-    let copies = copies.ok_or_else(|| ErrorBadRequest(format!("a link has at most {MOST_PICTURES} pictures")))?;
-    let until = Date(unix_millis().saturating_add(new.days.saturating_mul(24 * 3_600_000)));
-    let to = LinkTo { name: new.name, views: new.views, until };
-    let made = gallery.person.make_link(&to, &copies, &gallery.limits).await.map_err(refused)?;
-    let mut there = gallery.copies.lock();
-    new.copies.iter().for_each(|number| _ = there.remove(number));
-    Ok(Json(made))
+    let renditions = renditions.filter(|renditions| !renditions.is_empty());
+    let renditions =
+        renditions.ok_or_else(|| ErrorBadRequest(format!("a link has at most {MAX_IMAGES_PER_LINK} pictures")))?;
+    let until = UnixMillis(unix_millis().saturating_add(request.days.saturating_mul(24 * 3_600_000)));
+    let options = ShareLinkOptions { name: request.name, views: request.views, until };
+    let link = gallery.session.create_share_link(&options, &renditions, &gallery.limits).await.map_err(api_error)?;
+    let mut staged = gallery.staged_renditions.lock();
+    request.copies.iter().for_each(|number| _ = staged.remove(number));
+    Ok(Json(link))
 }

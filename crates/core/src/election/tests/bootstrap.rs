@@ -2,189 +2,197 @@
 
 use super::*;
 
-fn ask(to: u16, number: u64) -> Effect {
-    send(to, query(round(1, number), None, Cause::FirstStart))
+fn bootstrap_query(to: u16, number: u64) -> Effect {
+    send(to, query(round(1, number), None, ElectionCause::FirstStart))
 }
 
 /// The standing of a node whose log is empty.
-fn empty(of: u16, load: u32) -> Standing {
-    Standing { last_log: LogPosition::default(), ..standing(of, load, Finding::Unknown) }
+fn empty_standing(node_id: u16, load: u32) -> CandidateStatus {
+    CandidateStatus { last_log: LogPosition::default(), ..standing(node_id, load, ProbeVerdict::Unknown) }
 }
 
-fn answer(number: u64, standing: Standing, voters: Vec<MemberId>) -> Input {
+fn load_response(number: u64, standing: CandidateStatus, voters: Vec<MemberId>) -> Input {
     let from = standing.member;
     let message = ElectionMessage::LoadResponse { round: round(1, number), standing, latest: None, voters };
     Input::Received { from, message }
 }
 
-fn initialise(members: Vec<MemberId>) -> Effect {
-    Effect::Campaign { campaign: Campaign::Initialise, term: Term(0), vacancy: None, members }
+fn init_campaign(members: Vec<MemberId>) -> Effect {
+    Effect::Campaign { campaign: CampaignKind::Initialise, term: Term(0), vacancy: None, members }
 }
 
 /// Returns node 1 with an empty log, just after its first queries to nodes 2 and 3.
-fn starting(settings: Settings) -> Election {
+fn bootstrapping_node(settings: Settings) -> Election {
     let mut election = Election::new(settings, 0);
-    assert_eq!(election.step(ms(0), own(0)), [ask(2, 1), ask(3, 1)]);
+    assert_eq!(election.step(ms(0), local_load(0)), [bootstrap_query(2, 1), bootstrap_query(3, 1)]);
     election
 }
 
 /// E0: the top-ranked node initializes the cluster with the responding members, but only once all nodes have responded.
 #[test]
-fn e0_the_first_in_rank_initialises_when_all_have_answered() {
-    let mut election = starting(settings(1));
-    assert_eq!(election.step(ms(1), answer(1, empty(3, 0), vec![])), []);
-    assert_eq!(election.step(ms(2), answer(1, empty(2, 0), vec![])), [initialise(members())]);
+fn e0_top_ranked_node_initializes_after_all_responses() {
+    let mut election = bootstrapping_node(settings(1));
+    assert_eq!(election.step(ms(1), load_response(1, empty_standing(3, 0), vec![])), []);
+    assert_eq!(election.step(ms(2), load_response(1, empty_standing(2, 0), vec![])), [init_campaign(members())]);
 }
 
 /// E0: a lower-ranked node waits for the top-ranked node to initialize.
 #[test]
-fn e0_a_node_that_is_not_the_first_in_rank_waits() {
-    let mut election = starting(settings(1));
-    election.step(ms(0), own(90));
+fn e0_lower_ranked_node_does_not_initialize() {
+    let mut election = bootstrapping_node(settings(1));
+    election.step(ms(0), local_load(90));
     let mut election = {
         election.step(ms(60), Input::Tick);
-        assert_eq!(election.step(ms(100), Input::Tick), [ask(2, 2), ask(3, 2)]);
+        assert_eq!(election.step(ms(100), Input::Tick), [bootstrap_query(2, 2), bootstrap_query(3, 2)]);
         election
     };
-    assert_eq!(election.step(ms(101), answer(2, empty(3, 0), vec![])), []);
-    assert_eq!(election.step(ms(102), answer(2, empty(2, 50), vec![])), []);
+    assert_eq!(election.step(ms(101), load_response(2, empty_standing(3, 0), vec![])), []);
+    assert_eq!(election.step(ms(102), load_response(2, empty_standing(2, 50), vec![])), []);
     assert_eq!(election.phase(), Phase::Idle);
 }
 
 /// E0: the nodes that bootstrap is waiting for are reported once, and again on every change.
 #[test]
 fn e0_missing_nodes_are_reported_when_they_change() {
-    let mut election = starting(settings(1));
-    let mut said = Vec::new();
+    let mut election = bootstrapping_node(settings(1));
+    let mut reports = Vec::new();
     // Node 2 responds to every query for the first five seconds.
-    let mut questions = vec![1];
+    let mut pending_rounds = vec![1];
     for now in 1..10_000 {
-        for number in questions.drain(..).filter(|_| now < 5000) {
-            election.step(ms(now), answer(number, empty(2, 0), vec![]));
+        for number in pending_rounds.drain(..).filter(|_| now < 5000) {
+            election.step(ms(now), load_response(number, empty_standing(2, 0), vec![]));
         }
         for effect in election.step(ms(now), Input::Tick) {
             match effect {
-                Effect::Waiting { missing } => said.push(missing),
+                Effect::Waiting { missing } => reports.push(missing),
                 Effect::Send { message: ElectionMessage::LoadQuery { round, .. }, .. } => {
-                    questions = vec![round.number];
+                    pending_rounds = vec![round.number];
                 }
                 _ => {}
             }
         }
     }
-    assert_eq!(said, [vec![node(3)], vec![node(2), node(3)]]);
+    assert_eq!(reports, [vec![node(3)], vec![node(2), node(3)]]);
 }
 
 /// E0: a node that comes up during a round is queried immediately, so bootstrap need not wait for the next round.
 #[test]
-fn e0_a_node_that_appears_is_asked_at_once() {
-    let mut election = starting(settings(1));
-    election.step(ms(1), answer(1, empty(2, 0), vec![]));
-    let heartbeat = |of| {
-        let Input::Heartbeat(heartbeat) = heartbeat(of, leadership(1, 1)) else { unreachable!() };
+fn e0_late_node_is_queried_immediately() {
+    let mut election = bootstrapping_node(settings(1));
+    election.step(ms(1), load_response(1, empty_standing(2, 0), vec![]));
+    let heartbeat = |node_id| {
+        let Input::Heartbeat(heartbeat) = heartbeat(node_id, leadership(1, 1)) else { unreachable!() };
         Input::Heartbeat(Heartbeat { coordinator: None, last_log: LogPosition::default(), ..heartbeat })
     };
-    assert_eq!(election.step(ms(30), heartbeat(3)), [ask(3, 1)]);
+    assert_eq!(election.step(ms(30), heartbeat(3)), [bootstrap_query(3, 1)]);
     assert_eq!(election.step(ms(30), heartbeat(2)), [], "it has answered");
-    assert_eq!(election.step(ms(31), answer(1, empty(3, 0), vec![])), [initialise(members())]);
+    assert_eq!(election.step(ms(31), load_response(1, empty_standing(3, 0), vec![])), [init_campaign(members())]);
 }
 
 /// E0: with `--bootstrap`, the cluster is initialized as soon as a round ends with responses from a majority.
 #[test]
 fn e0_bootstrap_starts_with_a_majority() {
-    let mut election = starting(Settings { first_start: FirstStart::Majority, ..settings(1) });
-    election.step(ms(1), answer(1, empty(2, 0), vec![]));
-    assert_eq!(election.step(ms(60), Input::Tick), [initialise(vec![member(1), member(2)])]);
-    let mut alone = starting(Settings { first_start: FirstStart::Majority, ..settings(1) });
-    assert_eq!(alone.step(ms(60), Input::Tick), [Effect::Waiting { missing: vec![node(2), node(3)] }]);
+    let mut election = bootstrapping_node(Settings { first_start: BootstrapMode::Majority, ..settings(1) });
+    election.step(ms(1), load_response(1, empty_standing(2, 0), vec![]));
+    assert_eq!(election.step(ms(60), Input::Tick), [init_campaign(vec![member(1), member(2)])]);
+    let mut isolated = bootstrapping_node(Settings { first_start: BootstrapMode::Majority, ..settings(1) });
+    assert_eq!(isolated.step(ms(60), Input::Tick), [Effect::Waiting { missing: vec![node(2), node(3)] }]);
 }
 
 /// E0: if any node has a log, the cluster already exists and must not be initialized again.
 #[test]
-fn e0_nobody_initialises_if_any_node_has_a_log() {
-    let mut election = starting(settings(1));
-    election.step(ms(1), answer(1, empty(3, 0), vec![]));
-    assert_eq!(election.step(ms(2), answer(1, standing(2, 0, Finding::Unknown), members())), []);
+fn e0_existing_log_prevents_initialization() {
+    let mut election = bootstrapping_node(settings(1));
+    election.step(ms(1), load_response(1, empty_standing(3, 0), vec![]));
+    assert_eq!(election.step(ms(2), load_response(1, standing(2, 0, ProbeVerdict::Unknown), members())), []);
     assert_eq!(election.phase(), Phase::Idle);
 }
 
 /// E0: a node that restarts under its old ID with a wiped disk is excluded and raises a single alarm with recovery
 /// steps.
 #[test]
-fn e0_a_wiped_node_takes_no_part() {
-    let mut election = starting(settings(1));
-    let old_life = MemberId { node: node(1), incarnation: Incarnation(7) };
+fn e0_wiped_node_is_excluded() {
+    let mut election = bootstrapping_node(settings(1));
+    let old_incarnation = MemberId { node: node(1), incarnation: Incarnation(7) };
     let alarm = "node 1 has an empty data directory (1.0000000000000065), with which it is no member: `client members replace 1 \
                  ADDRESS` takes it in with this node's HTTP address, or `client members add` if there was no node 1 before; if a majority of the \
                  members has lost its data, `client status` says what is left to do";
-    let shown = || answer(1, standing(2, 0, Finding::Unknown), vec![old_life, member(2), member(3)]);
-    assert_eq!(election.step(ms(2), shown()), [Effect::Alarm(alarm.into())]);
-    assert_eq!(election.step(ms(3), shown()), []);
-    assert_eq!(election.step(ms(4), received(2, query(round(2, 1), Some(leadership(1, 3)), Cause::Silence))), []);
+    let peer_response =
+        || load_response(1, standing(2, 0, ProbeVerdict::Unknown), vec![old_incarnation, member(2), member(3)]);
+    assert_eq!(election.step(ms(2), peer_response()), [Effect::Alarm(alarm.into())]);
+    assert_eq!(election.step(ms(3), peer_response()), []);
+    assert_eq!(
+        election.step(ms(4), received(2, query(round(2, 1), Some(leadership(1, 3)), ElectionCause::Silence))),
+        []
+    );
     assert_eq!(election.step(ms(5000), Input::Tick), []);
     assert_eq!(
         election.step(ms(5001), Input::Raft(view(2, Some(2)))),
         [Effect::CoordinatorConfirmed(leadership(2, 2))],
         "once it is a voter, it takes part"
     );
-    let effects = election.step(ms(5002), received(3, query(round(3, 1), Some(leadership(2, 2)), Cause::Silence)));
+    let effects =
+        election.step(ms(5002), received(3, query(round(3, 1), Some(leadership(2, 2)), ElectionCause::Silence)));
     assert_eq!(effects, [Effect::AskFinding { round: round(3, 1), node: node(2) }]);
 }
 
 /// E0: an empty node is excluded after being rejected as a non-member. A node with a log ignores the rejection.
 #[test]
-fn e0_an_empty_node_that_is_no_member_takes_no_part() {
-    let mut election = starting(settings(1));
+fn e0_empty_non_member_is_excluded() {
+    let mut election = bootstrapping_node(settings(1));
     assert!(matches!(&election.step(ms(1), Input::NotAMember)[..], [Effect::Alarm(_)]));
     assert_eq!(election.step(ms(2), Input::NotAMember), []);
-    assert!(election.is_outsider());
+    assert!(election.is_excluded());
     assert_eq!(election.step(ms(5000), Input::Tick), []);
     let mut voter = follower(2, 0);
     assert_eq!(voter.step(ms(1), Input::NotAMember), []);
-    assert!(!voter.is_outsider());
+    assert!(!voter.is_excluded());
 }
 
 /// E0: a voter with stale data has lost votes, so it is excluded even if its log lists it as a voter.
 #[test]
-fn e0_an_older_copy_takes_no_part() {
+fn e0_node_with_stale_data_is_excluded() {
     let mut election = follower(2, 0);
-    let why = "an older copy".to_owned();
-    let effects = election.step(ms(1), Input::OldCopy { why: why.clone() });
-    assert!(effects.contains(&Effect::Alarm(why.clone())), "{effects:?}");
-    assert!(election.is_outsider());
-    assert!(!election.step(ms(2), Input::OldCopy { why: why.clone() }).contains(&Effect::Alarm(why)));
-    assert_eq!(election.step(ms(3), received(3, query(round(3, 1), Some(leadership(1, 1)), Cause::Silence))), []);
+    let reason = "an older copy".to_owned();
+    let effects = election.step(ms(1), Input::OldCopy { why: reason.clone() });
+    assert!(effects.contains(&Effect::Alarm(reason.clone())), "{effects:?}");
+    assert!(election.is_excluded());
+    assert!(!election.step(ms(2), Input::OldCopy { why: reason.clone() }).contains(&Effect::Alarm(reason)));
+    assert_eq!(
+        election.step(ms(3), received(3, query(round(3, 1), Some(leadership(1, 1)), ElectionCause::Silence))),
+        []
+    );
     election.step(ms(4), Input::Raft(view(1, Some(1))));
-    assert!(election.is_outsider());
+    assert!(election.is_excluded());
 }
 
 /// E0: a joining node neither sends nor responds to queries until it is a voter.
 #[test]
-fn e0_a_node_that_joins_waits_until_it_is_taken_in() {
-    let mut election = Election::new(Settings { first_start: FirstStart::Never, ..settings(2) }, 0);
-    assert_eq!(election.step(ms(0), own(0)), []);
+fn e0_joining_node_is_excluded_until_promoted() {
+    let mut election = Election::new(Settings { first_start: BootstrapMode::Never, ..settings(2) }, 0);
+    assert_eq!(election.step(ms(0), local_load(0)), []);
     assert_eq!(election.step(ms(5000), Input::Tick), []);
-    assert_eq!(election.step(ms(5001), received(3, query(round(3, 1), None, Cause::FirstStart))), []);
+    assert_eq!(election.step(ms(5001), received(3, query(round(3, 1), None, ElectionCause::FirstStart))), []);
     // As a learner, the node tracks the coordinator but does not participate in elections.
     let learner = RaftView { voters: vec![member(1), member(3)], ..view(1, Some(1)) };
     assert_eq!(election.step(ms(5002), Input::Raft(learner)), [Effect::CoordinatorConfirmed(leadership(1, 1))]);
-    assert!(election.is_outsider());
+    assert!(election.is_excluded());
     election.step(ms(5003), Input::Raft(view(1, Some(1))));
-    assert!(!election.is_outsider());
+    assert!(!election.is_excluded());
 }
 
 /// E0, E7: the first coordinator is announced only after Raft confirms it, and the result records the cause.
 #[test]
-fn e0_the_first_coordinator_is_confirmed_by_raft() {
-    let mut election = starting(settings(1));
-    election.step(ms(1), answer(1, empty(3, 0), vec![]));
-    election.step(ms(2), answer(1, empty(2, 0), vec![]));
+fn e0_first_coordinator_is_confirmed_by_raft() {
+    let mut election = bootstrapping_node(settings(1));
+    election.step(ms(1), load_response(1, empty_standing(3, 0), vec![]));
+    election.step(ms(2), load_response(1, empty_standing(2, 0), vec![]));
     assert_eq!(election.step(ms(3), Input::Raft(view(1, None))), []);
     let effects = election.step(ms(5), Input::Raft(view(1, Some(1))));
     let Some(Effect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
     assert_eq!(
         (result.cause, result.campaign, result.caller),
-        (Cause::FirstStart, Some(Campaign::Initialise), Some(node(1)))
+        (ElectionCause::FirstStart, Some(CampaignKind::Initialise), Some(node(1)))
     );
     assert_eq!((result.coordinator, result.voters, result.took_micros), (leadership(1, 1), 3, 5000));
     assert_eq!(effects.get(3), Some(&Effect::CoordinatorConfirmed(leadership(1, 1))));
@@ -192,27 +200,30 @@ fn e0_the_first_coordinator_is_confirmed_by_raft() {
 
 /// E0: if Raft rejects the initialization, the node retries after the backoff.
 #[test]
-fn e0_a_refused_initialisation_is_repeated() {
-    let mut election = starting(settings(1));
-    election.step(ms(1), answer(1, empty(3, 0), vec![]));
-    election.step(ms(2), answer(1, empty(2, 0), vec![]));
-    assert_eq!(election.step(ms(3), refused(0)), [Effect::CampaignRefused { term: Term(0), why: "no".into() }]);
-    assert_eq!(election.step(ms(43), Input::Tick), [initialise(members())]);
+fn e0_rejected_initialization_is_retried() {
+    let mut election = bootstrapping_node(settings(1));
+    election.step(ms(1), load_response(1, empty_standing(3, 0), vec![]));
+    election.step(ms(2), load_response(1, empty_standing(2, 0), vec![]));
+    assert_eq!(
+        election.step(ms(3), campaign_rejected(0)),
+        [Effect::CampaignRefused { term: Term(0), why: "no".into() }]
+    );
+    assert_eq!(election.step(ms(43), Input::Tick), [init_campaign(members())]);
 }
 
 #[test]
-fn e0_the_first_start_waits_for_a_lost_node_too() {
-    let mut election = starting(settings(1));
+fn e0_bootstrap_waits_for_suspected_nodes() {
+    let mut election = bootstrapping_node(settings(1));
     election.step(ms(0), suspected(3));
-    assert_eq!(election.step(ms(1), answer(1, empty(2, 0), vec![])), []);
+    assert_eq!(election.step(ms(1), load_response(1, empty_standing(2, 0), vec![])), []);
     assert_eq!(election.phase(), Phase::Calling);
 }
 
 /// E0: a node with a log trusts its own voter list and keeps participating even if a peer's list omits it.
 #[test]
-fn e0_a_node_with_a_log_takes_part_whatever_voters_a_peer_names() {
-    let mut election = caller(2, 20);
+fn e0_node_with_log_ignores_peer_voter_list() {
+    let mut election = initiator_in_round(2, 20);
     let (round, standing, latest) = (round(2, 1), standing(3, 50, GONE), None);
     let message = ElectionMessage::LoadResponse { round, standing, latest, voters: vec![member(1), member(3)] };
-    assert_eq!(election.step(ms(13), received(3, message)), [campaign(Campaign::AgreedDeath, 1)]);
+    assert_eq!(election.step(ms(13), received(3, message)), [campaign(CampaignKind::AgreedDeath, 1)]);
 }

@@ -5,7 +5,7 @@ use super::*;
 /// Node 1, the coordinator of term 1.
 fn coordinator() -> Election {
     let mut election = Election::new(settings(1), 0);
-    election.step(ms(0), own(10));
+    election.step(ms(0), local_load(10));
     election.step(ms(0), Input::Raft(view(1, Some(1))));
     for peer in [2, 3] {
         election.step(ms(0), heartbeat(peer, leadership(1, 1)));
@@ -17,7 +17,7 @@ fn coordinator() -> Election {
 /// E8: the coordinator mutes itself after two suspicion timeouts without a quorum. It starts no round, and unmutes when
 /// the quorum is reachable again.
 #[test]
-fn e8_a_coordinator_without_a_majority_falls_silent() {
+fn e8_coordinator_without_quorum_mutes_itself() {
     let mut election = coordinator();
     assert_eq!(election.step(ms(100), suspected(2)), []);
     assert_eq!(election.step(ms(110), suspected(3)), []);
@@ -25,13 +25,13 @@ fn e8_a_coordinator_without_a_majority_falls_silent() {
     assert_eq!(election.step(ms(260), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
     assert_eq!(election.step(ms(1_000), Input::Tick), []);
     let trusted = Input::Trusted { node: node(3) };
-    let again = [Effect::SpeakAgain, Effect::CoordinatorConfirmed(leadership(1, 1))];
-    assert_eq!(election.step(ms(1_001), trusted), again);
+    let expected = [Effect::SpeakAgain, Effect::CoordinatorConfirmed(leadership(1, 1))];
+    assert_eq!(election.step(ms(1_001), trusted), expected);
 }
 
 /// E8: with high latency, the coordinator mutes itself only after three round trips without a quorum.
 #[test]
-fn e8_over_a_long_link_it_waits_for_three_round_trips() {
+fn e8_high_latency_extends_timeout_to_three_round_trips() {
     let mut election = coordinator();
     election.step(ms(0), Input::RoundTrip(Duration::from_millis(200)));
     election.step(ms(150), suspected(2));
@@ -42,9 +42,9 @@ fn e8_over_a_long_link_it_waits_for_three_round_trips() {
 
 /// E8: a voter that has never sent this process a heartbeat does not count toward the quorum.
 #[test]
-fn e8_a_node_that_was_never_heard_does_not_count() {
+fn e8_peer_without_heartbeat_does_not_count_toward_quorum() {
     let mut election = Election::new(settings(1), 0);
-    election.step(ms(0), own(10));
+    election.step(ms(0), local_load(10));
     election.step(ms(0), Input::Raft(view(1, Some(1))));
     election.step(ms(10), heartbeat(2, leadership(1, 1)));
     assert_eq!(election.step(ms(1_000), Input::Tick), []);
@@ -54,7 +54,7 @@ fn e8_a_node_that_was_never_heard_does_not_count() {
 
 /// E8: neither a coordinator that can reach one of its two peers nor a fully partitioned follower mutes itself.
 #[test]
-fn e8_only_a_coordinator_without_a_majority_falls_silent() {
+fn e8_followers_and_coordinators_with_quorum_stay_unmuted() {
     let mut election = coordinator();
     election.step(ms(100), suspected(2));
     assert_eq!(election.step(ms(1_000), Input::Tick), []);
@@ -69,7 +69,7 @@ fn e8_only_a_coordinator_without_a_majority_falls_silent() {
 
 /// E8: a muted coordinator unmutes once another node has been elected.
 #[test]
-fn e8_the_silence_ends_when_another_node_leads() {
+fn e8_new_leader_unmutes_old_coordinator() {
     let mut election = coordinator();
     election.step(ms(100), suspected(2));
     election.step(ms(100), suspected(3));

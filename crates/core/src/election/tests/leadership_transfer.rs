@@ -4,10 +4,10 @@ use super::*;
 
 /// Returns node 2 just after winning term 2. Node 3 is less loaded, but its log was one entry behind.
 fn winner() -> Election {
-    let mut election = caller(2, 50);
-    let behind = Standing { last_log: log(1, 9), ..standing(3, 0, GONE) };
-    election.step(ms(13), received(3, response(round(2, 1), behind, None)));
-    let effects = election.step(ms(16), Input::Raft(leading(log(1, 9))));
+    let mut election = initiator_in_round(2, 50);
+    let lagging = CandidateStatus { last_log: log(1, 9), ..standing(3, 0, GONE) };
+    election.step(ms(13), received(3, response(round(2, 1), lagging, None)));
+    let effects = election.step(ms(16), Input::Raft(leader_view(log(1, 9))));
     assert_eq!(effects.len(), 3, "two announcements, one confirmation, no result yet: {effects:?}");
     assert_eq!(election.phase(), Phase::HandingOver);
     assert_eq!(election.step(ms(16), heartbeat(3, leadership(2, 2))), [], "so that it hears a majority");
@@ -15,12 +15,12 @@ fn winner() -> Election {
 }
 
 /// The Raft view of node 2 as leader in term 2, with node 3's log matching up to `matched`.
-fn leading(matched: LogPosition) -> RaftView {
+fn leader_view(matched: LogPosition) -> RaftView {
     RaftView { matched: [(member(3), matched)].into(), last_log: log(2, 11), commit: 10, ..view(2, Some(2)) }
 }
 
 /// Returns the transfer target recorded in the election result, if a result was emitted.
-fn successor_in(effects: &[Effect]) -> Option<Option<NodeId>> {
+fn reported_successor(effects: &[Effect]) -> Option<Option<NodeId>> {
     effects.iter().find_map(|effect| match effect {
         Effect::Decided(result) => Some(result.handed_over_to),
         _ => None,
@@ -29,45 +29,46 @@ fn successor_in(effects: &[Effect]) -> Option<Option<NodeId>> {
 
 /// E1: the less loaded node takes over once it has caught up, and the result records the transfer.
 #[test]
-fn e1_hands_over_to_the_least_loaded_when_it_has_caught_up() {
+fn e1_transfers_to_least_loaded_node_once_caught_up() {
     let mut election = winner();
-    assert_eq!(election.step(ms(17), Input::Raft(leading(log(1, 10)))), [], "not yet");
-    let hand_over = Effect::HandOver { to: member(3), term: Term(2), cause: Cause::HandOver, with_entries: true };
-    assert_eq!(election.step(ms(18), Input::Raft(leading(log(2, 11)))), [hand_over]);
+    assert_eq!(election.step(ms(17), Input::Raft(leader_view(log(1, 10)))), [], "not yet");
+    let transfer =
+        Effect::HandOver { to: member(3), term: Term(2), cause: ElectionCause::HandOver, with_entries: true };
+    assert_eq!(election.step(ms(18), Input::Raft(leader_view(log(2, 11)))), [transfer]);
     let effects = election.step(ms(20), Input::Raft(view(3, Some(3))));
-    assert_eq!(successor_in(&effects), Some(Some(node(3))));
+    assert_eq!(reported_successor(&effects), Some(Some(node(3))));
     assert!(effects.contains(&Effect::CoordinatorConfirmed(leadership(3, 3))));
 }
 
 /// E1, E7: the new coordinator records the transfer from the old one.
 #[test]
-fn e7_the_successor_records_the_hand_over() {
+fn e7_successor_records_transfer() {
     let mut election = follower(3, 0);
     let effects = election.step(ms(20), Input::Raft(view(2, Some(3))));
     let Some(Effect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
-    assert_eq!((result.cause, result.vacancy), (Cause::HandOver, Some(leadership(1, 1))));
+    assert_eq!((result.cause, result.vacancy), (ElectionCause::HandOver, Some(leadership(1, 1))));
     assert_eq!(result.caller, Some(node(1)), "the old coordinator counts as the caller");
 }
 
 /// E1: the winner does not transfer to a node that is suspected or fails to catch up within 2 s. A transfer to a dead
 /// node would block all writes.
 #[test]
-fn e1_no_hand_over_to_a_lost_or_slow_node() {
+fn e1_no_transfer_to_suspected_or_slow_node() {
     let mut election = winner();
-    assert_eq!(successor_in(&election.step(ms(17), suspected(3))), Some(None));
+    assert_eq!(reported_successor(&election.step(ms(17), suspected(3))), Some(None));
     assert_eq!(election.phase(), Phase::Idle);
     let mut election = winner();
     assert_eq!(election.step(ms(2015), Input::Tick), []);
-    assert_eq!(successor_in(&election.step(ms(2016), Input::Tick)), Some(None));
-    assert_eq!(election.step(ms(2017), Input::Raft(leading(log(2, 11)))), []);
+    assert_eq!(reported_successor(&election.step(ms(2016), Input::Tick)), Some(None));
+    assert_eq!(election.step(ms(2017), Input::Raft(leader_view(log(2, 11)))), []);
 }
 
 /// E1: a failed transfer leaves a leader that rejects writes, so after 400 ms that leader starts a round to replace
 /// itself.
 #[test]
-fn e1_a_failed_hand_over_is_repaired_by_another_election() {
+fn e1_failed_transfer_triggers_new_election() {
     let mut election = winner();
-    election.step(ms(18), Input::Raft(leading(log(2, 11))));
+    election.step(ms(18), Input::Raft(leader_view(log(2, 11))));
     assert_eq!(election.step(ms(417), Input::Tick), []);
     let effects = election.step(ms(418), Input::Tick);
     let vacancy = Some(leadership(2, 2));
@@ -75,93 +76,93 @@ fn e1_a_failed_hand_over_is_repaired_by_another_election() {
         effects[0],
         Effect::Alarm("the hand-over to node 3 did not come off: another election is called".into())
     );
-    assert_eq!(successor_in(&effects), Some(None));
-    let ask = |to| send(to, query(round(2, 2), vacancy, Cause::HandOver));
-    assert_eq!(effects[2..], [ask(1), ask(3)]);
-    let answer = response(round(2, 2), standing(1, 10, GONE), vacancy);
-    election.step(ms(420), received(1, answer));
-    let behind = Standing { last_log: log(2, 11), ..standing(3, 0, GONE) };
-    let effects = election.step(ms(421), received(3, response(round(2, 2), behind, vacancy)));
+    assert_eq!(reported_successor(&effects), Some(None));
+    let query_to = |to| send(to, query(round(2, 2), vacancy, ElectionCause::HandOver));
+    assert_eq!(effects[2..], [query_to(1), query_to(3)]);
+    let load_response = response(round(2, 2), standing(1, 10, GONE), vacancy);
+    election.step(ms(420), received(1, load_response));
+    let caught_up = CandidateStatus { last_log: log(2, 11), ..standing(3, 0, GONE) };
+    let effects = election.step(ms(421), received(3, response(round(2, 2), caught_up, vacancy)));
     let Some(Effect::Send { to, message: ElectionMessage::Election { campaign, .. } }) = effects.first() else {
         panic!("{effects:?}")
     };
-    assert_eq!((*to, *campaign), (node(3), Campaign::AgreedDeath));
+    assert_eq!((*to, *campaign), (node(3), CampaignKind::AgreedDeath));
 }
 
 /// E1: when a coordinator starts a round to replace itself, its peers report it as gone without probing.
 #[test]
-fn e1_a_coordinator_that_calls_a_round_about_itself_is_not_probed() {
+fn e1_coordinator_replacing_itself_is_not_probed() {
     let mut election = follower(3, 0);
     let id = round(1, 5);
     assert_eq!(
-        election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), Cause::HandOver))),
+        election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::HandOver))),
         [send(1, response(id, standing(3, 0, GONE), Some(leadership(1, 1))))]
     );
 }
 
 /// E1: the nominee retries its campaign even though the coordinator being replaced is still reachable.
 #[test]
-fn e1_the_nominee_of_a_stuck_coordinator_asks_again() {
+fn e1_nominee_of_stuck_coordinator_retries_campaign() {
     let mut election = follower(3, 0);
     let id = round(1, 5);
-    election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), Cause::HandOver)));
-    let stuck = Standing { finding: Finding::RaftSilent, ..standing(1, 50, Finding::RaftSilent) };
+    election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::HandOver)));
+    let stuck = CandidateStatus { finding: ProbeVerdict::RaftSilent, ..standing(1, 50, ProbeVerdict::RaftSilent) };
     let message = ElectionMessage::Election {
         round: id,
         vacancy: Some(leadership(1, 1)),
-        cause: Cause::HandOver,
+        cause: ElectionCause::HandOver,
         standings: vec![standing(3, 0, GONE), stuck],
-        campaign: Campaign::PreVote,
+        campaign: CampaignKind::PreVote,
     };
     assert_eq!(
         election.step(ms(11), received(1, message)),
-        [send(1, ElectionMessage::Ok { round: id }), campaign(Campaign::PreVote, 1)]
+        [send(1, ElectionMessage::Ok { round: id }), campaign(CampaignKind::PreVote, 1)]
     );
-    assert_eq!(election.step(ms(51), Input::Tick), [campaign(Campaign::PreVote, 1)]);
+    assert_eq!(election.step(ms(51), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
 }
 
 /// E5, E7: a winner that becomes Failed before the transfer still reports its election result.
 #[test]
-fn e7_a_winner_that_fails_reports_its_result() {
+fn e7_failed_winner_still_reports_result() {
     let mut election = winner();
     let failed = Input::Own { load: Load::from_hundredths(50), state: NodeState::Failed };
-    assert_eq!(successor_in(&election.step(ms(17), failed)), Some(None));
+    assert_eq!(reported_successor(&election.step(ms(17), failed)), Some(None));
 }
 
 /// E1: a node that has the term's first entry but not all committed entries is not caught up.
 #[test]
-fn e1_a_node_that_lacks_a_committed_entry_has_not_caught_up() {
+fn e1_node_missing_committed_entry_is_not_caught_up() {
     let mut election = winner();
-    assert_eq!(election.step(ms(17), Input::Raft(leading(log(2, 9)))), []);
+    assert_eq!(election.step(ms(17), Input::Raft(leader_view(log(2, 9)))), []);
 }
 
 /// E1: if a third node becomes leader, the result records no transfer.
 #[test]
-fn e1_the_result_names_no_successor_if_a_third_node_leads() {
+fn e1_result_has_no_successor_if_third_node_wins() {
     let mut election = winner();
-    election.step(ms(18), Input::Raft(leading(log(2, 11))));
-    assert_eq!(successor_in(&election.step(ms(20), Input::Raft(view(3, Some(1))))), Some(None));
+    election.step(ms(18), Input::Raft(leader_view(log(2, 11))));
+    assert_eq!(reported_successor(&election.step(ms(20), Input::Raft(view(3, Some(1))))), Some(None));
 }
 
 #[test]
-fn e1_no_hand_over_for_an_equal_load() {
-    let mut election = caller(2, 50);
-    let behind = Standing { last_log: log(1, 9), ..standing(3, 50, GONE) };
-    election.step(ms(13), received(3, response(round(2, 1), behind, None)));
-    assert_eq!(successor_in(&election.step(ms(16), Input::Raft(leading(log(1, 9))))), Some(None));
+fn e1_no_transfer_for_equal_load() {
+    let mut election = initiator_in_round(2, 50);
+    let lagging = CandidateStatus { last_log: log(1, 9), ..standing(3, 50, GONE) };
+    election.step(ms(13), received(3, response(round(2, 1), lagging, None)));
+    assert_eq!(reported_successor(&election.step(ms(16), Input::Raft(leader_view(log(1, 9))))), Some(None));
 }
 
 /// E1: if the target turns out not to be ready, Raft starts no transfer, so the winner remains leader and starts no
 /// round.
 #[test]
-fn e1_after_a_refused_hand_over_the_winner_goes_on_leading() {
+fn e1_winner_stays_leader_after_rejected_transfer() {
     let mut election = winner();
-    election.step(ms(18), Input::Raft(leading(log(2, 11))));
-    let refused = || Input::HandOverRefused { term: Term(2), why: "not ready".into() };
-    let effects = election.step(ms(19), refused());
+    election.step(ms(18), Input::Raft(leader_view(log(2, 11))));
+    let rejection = || Input::HandOverRefused { term: Term(2), why: "not ready".into() };
+    let effects = election.step(ms(19), rejection());
     assert_eq!(effects[0], Effect::HandOverRefused { to: node(3), term: Term(2), why: "not ready".into() });
-    assert_eq!(successor_in(&effects), Some(None));
-    assert_eq!(election.step(ms(20), refused()), [], "a repeated refusal is not reported");
+    assert_eq!(reported_successor(&effects), Some(None));
+    assert_eq!(election.step(ms(20), rejection()), [], "a repeated refusal is not reported");
     assert_eq!(election.step(ms(1000), Input::Tick), [], "no round is called");
     assert_eq!(election.coordinator(), Some(leadership(2, 2)));
 }

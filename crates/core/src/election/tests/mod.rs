@@ -13,12 +13,12 @@ mod states;
 use std::time::Duration;
 
 use image_cloud_base::id::{Incarnation, LogPosition};
-use image_cloud_base::protocol::election::{Campaign, ElectionResult, Finding};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, ProbeVerdict};
 
 use super::*;
 
-pub const GONE: Finding = Finding::Gone;
-pub const ALIVE: Finding = Finding::Alive;
+pub const GONE: ProbeVerdict = ProbeVerdict::Gone;
+pub const ALIVE: ProbeVerdict = ProbeVerdict::Alive;
 
 pub fn node(number: u16) -> NodeId {
     NodeId(number)
@@ -40,16 +40,16 @@ pub fn log(term: u64, length: u64) -> LogPosition {
     LogPosition { term: Term(term), length }
 }
 
-pub fn round(caller: u16, number: u64) -> RoundId {
-    RoundId { caller: node(caller), number }
+pub fn round(initiator: u16, number: u64) -> RoundId {
+    RoundId { caller: node(initiator), number }
 }
 
-pub fn ms(milliseconds: u64) -> Moment {
-    Moment::from_millis(milliseconds)
+pub fn ms(milliseconds: u64) -> MonotonicTime {
+    MonotonicTime::from_millis(milliseconds)
 }
 
 /// Fixed timings without jitter, so that the tests do not depend on the defaults.
-pub fn settings(me: u16) -> Settings {
+pub fn settings(node_id: u16) -> Settings {
     Settings {
         round_timeout: Duration::from_millis(60),
         nominee_timeout: Duration::from_millis(150),
@@ -58,7 +58,7 @@ pub fn settings(me: u16) -> Settings {
         back_off: Duration::from_millis(40),
         jitter: Duration::ZERO,
         dead_man: Duration::from_secs(5),
-        ..Settings::new(member(me), vec![node(1), node(2), node(3)])
+        ..Settings::new(member(node_id), vec![node(1), node(2), node(3)])
     }
 }
 
@@ -72,35 +72,35 @@ pub fn view(term: u64, leader: Option<u16>) -> RaftView {
     }
 }
 
-pub fn standing(of: u16, load: u32, finding: Finding) -> Standing {
-    Standing {
-        member: member(of),
+pub fn standing(node_id: u16, load: u32, verdict: ProbeVerdict) -> CandidateStatus {
+    CandidateStatus {
+        member: member(node_id),
         load: Load::from_hundredths(load),
         last_log: log(1, 10),
         state: NodeState::Active,
-        finding,
+        finding: verdict,
     }
 }
 
-pub fn own(load: u32) -> Input {
+pub fn local_load(load: u32) -> Input {
     Input::Own { load: Load::from_hundredths(load), state: NodeState::Active }
 }
 
-/// Returns node `me` with the given load, following node 1, the coordinator of term 1.
-pub fn follower(me: u16, load: u32) -> Election {
-    follower_with(settings(me), load)
+/// Returns node `node_id` with the given load, following node 1, the coordinator of term 1.
+pub fn follower(node_id: u16, load: u32) -> Election {
+    follower_with(settings(node_id), load)
 }
 
 pub fn follower_with(settings: Settings, load: u32) -> Election {
     let mut election = Election::new(settings, 0);
     // Apply the Raft state first, or the empty node would start to bootstrap.
     assert_eq!(election.step(ms(0), Input::Raft(view(1, Some(1)))), [Effect::CoordinatorConfirmed(leadership(1, 1))]);
-    assert_eq!(election.step(ms(0), own(load)), []);
+    assert_eq!(election.step(ms(0), local_load(load)), []);
     election
 }
 
-pub fn suspected(whom: u16) -> Input {
-    Input::Suspected { node: node(whom), cause: Cause::ConnectionRefused }
+pub fn suspected(node_id: u16) -> Input {
+    Input::Suspected { node: node(node_id), cause: ElectionCause::ConnectionRefused }
 }
 
 /// A heartbeat from an Active node with load 0.07 that reports `coordinator`.
@@ -128,47 +128,47 @@ pub fn send(to: u16, message: ElectionMessage) -> Effect {
     Effect::Send { to: node(to), message }
 }
 
-pub fn query(id: RoundId, vacancy: Option<Leadership>, cause: Cause) -> ElectionMessage {
+pub fn query(id: RoundId, vacancy: Option<Leadership>, cause: ElectionCause) -> ElectionMessage {
     ElectionMessage::LoadQuery { round: id, vacancy, cause }
 }
 
-pub fn response(id: RoundId, standing: Standing, latest: Option<Leadership>) -> ElectionMessage {
+pub fn response(id: RoundId, standing: CandidateStatus, latest: Option<Leadership>) -> ElectionMessage {
     ElectionMessage::LoadResponse { round: id, standing, latest, voters: members() }
 }
 
-pub fn nomination(id: RoundId, standings: Vec<Standing>, campaign: Campaign) -> ElectionMessage {
-    let (vacancy, cause) = (Some(leadership(1, 1)), Cause::ConnectionRefused);
+pub fn nomination(id: RoundId, standings: Vec<CandidateStatus>, campaign: CampaignKind) -> ElectionMessage {
+    let (vacancy, cause) = (Some(leadership(1, 1)), ElectionCause::ConnectionRefused);
     ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }
 }
 
-pub fn found(id: RoundId, finding: Finding) -> Input {
-    Input::Found { round: id, node: node(1), finding }
+pub fn probe_result(id: RoundId, verdict: ProbeVerdict) -> Input {
+    Input::Found { round: id, node: node(1), finding: verdict }
 }
 
-pub fn campaign(campaign: Campaign, term: u64) -> Effect {
+pub fn campaign(campaign: CampaignKind, term: u64) -> Effect {
     Effect::Campaign { campaign, term: Term(term), vacancy: Some(leadership(1, 1)), members: vec![] }
 }
 
-pub fn refused(term: u64) -> Input {
+pub fn campaign_rejected(term: u64) -> Input {
     Input::CampaignRefused { term: Term(term), why: "no".into() }
 }
 
 /// The effects of starting a round to replace node 1, the coordinator of term 1: queries to all peers and a probe of
 /// node 1.
-pub fn round_effects(caller: u16, number: u64) -> Vec<Effect> {
-    let id = round(caller, number);
-    let ask = |to| send(to, query(id, Some(leadership(1, 1)), Cause::ConnectionRefused));
-    let others = [1, 2, 3].into_iter().filter(|other| *other != caller).map(ask);
-    others.chain([Effect::AskFinding { round: id, node: node(1) }]).collect()
+pub fn round_effects(initiator: u16, number: u64) -> Vec<Effect> {
+    let id = round(initiator, number);
+    let query_to = |to| send(to, query(id, Some(leadership(1, 1)), ElectionCause::ConnectionRefused));
+    let peer_queries = [1, 2, 3].into_iter().filter(|peer| *peer != initiator).map(query_to);
+    peer_queries.chain([Effect::AskFinding { round: id, node: node(1) }]).collect()
 }
 
 /// Returns node 2 or 3 in the middle of its own round to replace node 1. Its probe reported node 1 as gone, and it is
 /// waiting for its peer's response.
-pub fn caller(me: u16, load: u32) -> Election {
-    let mut election = follower(me, load);
+pub fn initiator_in_round(node_id: u16, load: u32) -> Election {
+    let mut election = follower(node_id, load);
     let mut effects = vec![Effect::CoordinatorLost];
-    effects.extend(round_effects(me, 1));
+    effects.extend(round_effects(node_id, 1));
     assert_eq!(election.step(ms(10), suspected(1)), effects);
-    assert_eq!(election.step(ms(11), found(round(me, 1), GONE)), []);
+    assert_eq!(election.step(ms(11), probe_result(round(node_id, 1), GONE)), []);
     election
 }

@@ -4,126 +4,130 @@ use super::*;
 
 /// E1: the node with the lowest frozen load is nominated, even if a load has changed since.
 #[test]
-fn e1_the_least_loaded_by_the_frozen_loads_is_nominated() {
-    let mut election = caller(2, 50);
-    assert_eq!(election.step(ms(12), own(0)), [], "the load of the round is frozen");
+fn e1_lowest_frozen_load_is_nominated() {
+    let mut election = initiator_in_round(2, 50);
+    assert_eq!(election.step(ms(12), local_load(0)), [], "the load of the round is frozen");
     let standings = vec![standing(3, 20, GONE), standing(2, 50, GONE)];
     assert_eq!(
         election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, GONE), Some(leadership(1, 1))))),
-        [send(3, nomination(round(2, 1), standings, Campaign::AgreedDeath))]
+        [send(3, nomination(round(2, 1), standings, CampaignKind::AgreedDeath))]
     );
 }
 
 /// E1: the lowest ID breaks a load tie. Here that is the initiator, which then campaigns.
 #[test]
-fn e1_equal_loads_go_to_the_lowest_id() {
-    let mut election = caller(2, 20);
+fn e1_lowest_id_breaks_load_tie() {
+    let mut election = initiator_in_round(2, 20);
     assert_eq!(
         election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, GONE), None))),
-        [campaign(Campaign::AgreedDeath, 1)]
+        [campaign(CampaignKind::AgreedDeath, 1)]
     );
 }
 
 /// E1: a node that is one entry behind is not nominated, regardless of load, because Raft would never elect it.
 #[test]
-fn e1_a_shorter_log_is_never_nominated() {
-    let mut election = caller(2, 50);
-    let behind = Standing { last_log: log(1, 9), ..standing(3, 0, GONE) };
+fn e1_lagging_node_is_never_nominated() {
+    let mut election = initiator_in_round(2, 50);
+    let lagging = CandidateStatus { last_log: log(1, 9), ..standing(3, 0, GONE) };
     assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), behind, None))),
-        [campaign(Campaign::AgreedDeath, 1)]
+        election.step(ms(13), received(3, response(round(2, 1), lagging, None))),
+        [campaign(CampaignKind::AgreedDeath, 1)]
     );
 }
 
 /// E5: a Recovering node is nominated only if no electable Active node responded.
 #[test]
-fn e5_an_active_node_is_nominated_before_a_recovering_one() {
-    let recovering = Standing { state: NodeState::Recovering, ..standing(3, 0, GONE) };
-    let mut active = caller(2, 50);
+fn e5_active_node_outranks_recovering_node() {
+    let recovering = CandidateStatus { state: NodeState::Recovering, ..standing(3, 0, GONE) };
+    let mut active = initiator_in_round(2, 50);
     assert_eq!(
         active.step(ms(13), received(3, response(round(2, 1), recovering.clone(), None))),
-        [campaign(Campaign::AgreedDeath, 1)]
+        [campaign(CampaignKind::AgreedDeath, 1)]
     );
 
-    let mut behind = follower(2, 50);
-    let mut shorter = view(1, Some(1));
-    shorter.last_log = log(1, 9);
-    behind.step(ms(5), Input::Raft(shorter));
-    behind.step(ms(10), suspected(1));
-    behind.step(ms(11), found(round(2, 1), GONE));
-    let own = Standing { last_log: log(1, 9), ..standing(2, 50, GONE) };
+    let mut lagging = follower(2, 50);
+    let mut lagging_view = view(1, Some(1));
+    lagging_view.last_log = log(1, 9);
+    lagging.step(ms(5), Input::Raft(lagging_view));
+    lagging.step(ms(10), suspected(1));
+    lagging.step(ms(11), probe_result(round(2, 1), GONE));
+    let local_standing = CandidateStatus { last_log: log(1, 9), ..standing(2, 50, GONE) };
     assert_eq!(
-        behind.step(ms(13), received(3, response(round(2, 1), recovering.clone(), None))),
-        [send(3, nomination(round(2, 1), vec![recovering, own], Campaign::AgreedDeath))],
+        lagging.step(ms(13), received(3, response(round(2, 1), recovering.clone(), None))),
+        [send(3, nomination(round(2, 1), vec![recovering, local_standing], CampaignKind::AgreedDeath))],
         "the Active node cannot win"
     );
 }
 
 /// E3: a node responds only after probing the coordinator, and includes the latest leadership that it knows.
 #[test]
-fn e3_a_node_probes_the_coordinator_before_it_answers() {
+fn e3_node_probes_coordinator_before_responding() {
     let mut election = follower(3, 70);
     let id = round(2, 9);
-    let ask = query(id, Some(leadership(1, 1)), Cause::ConnectionRefused);
-    assert_eq!(election.step(ms(10), received(2, ask)), [Effect::AskFinding { round: id, node: node(1) }]);
-    assert_eq!(election.step(ms(11), own(5)), []);
+    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::ConnectionRefused);
+    assert_eq!(election.step(ms(10), received(2, load_query)), [Effect::AskFinding { round: id, node: node(1) }]);
+    assert_eq!(election.step(ms(11), local_load(5)), []);
     assert_eq!(
-        election.step(ms(12), found(id, ALIVE)),
+        election.step(ms(12), probe_result(id, ALIVE)),
         [send(2, response(id, standing(3, 70, ALIVE), Some(leadership(1, 1))))],
         "the load is that of the moment when it was asked"
     );
-    assert_eq!(election.step(ms(13), found(id, GONE)), [], "one answer per round");
+    assert_eq!(election.step(ms(13), probe_result(id, GONE)), [], "one answer per round");
 }
 
 /// E3: a node that knows a later term reports `Unknown` without probing the old coordinator, so no agreed death is
 /// possible.
 #[test]
-fn e3_an_older_leadership_is_not_probed() {
+fn e3_superseded_leadership_is_not_probed() {
     let mut election = follower(3, 70);
     election.step(ms(5), Input::Raft(view(2, None)));
     let id = round(2, 9);
-    let ask = query(id, Some(leadership(1, 1)), Cause::ConnectionRefused);
+    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::ConnectionRefused);
     assert_eq!(
-        election.step(ms(10), received(2, ask)),
-        [send(2, response(id, standing(3, 70, Finding::Unknown), Some(leadership(1, 1))))]
+        election.step(ms(10), received(2, load_query)),
+        [send(2, response(id, standing(3, 70, ProbeVerdict::Unknown), Some(leadership(1, 1))))]
     );
 }
 
 #[test]
-fn e3_the_coordinator_answers_that_it_leads() {
+fn e3_live_coordinator_reports_itself_alive() {
     let mut election = Election::new(settings(1), 0);
     election.step(ms(0), Input::Raft(view(1, Some(1))));
-    election.step(ms(0), own(10));
+    election.step(ms(0), local_load(10));
     let id = round(2, 9);
-    let ask = query(id, Some(leadership(1, 1)), Cause::Silence);
+    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::Silence);
     assert_eq!(
-        election.step(ms(10), received(2, ask)),
+        election.step(ms(10), received(2, load_query)),
         [send(2, response(id, standing(1, 10, ALIVE), Some(leadership(1, 1))))]
     );
 }
 
 /// E3: a restarted coordinator reports itself as gone, so no node has to wait for its lease to expire.
 #[test]
-fn e3_a_restarted_coordinator_says_that_it_is_gone() {
+fn e3_restarted_coordinator_reports_itself_gone() {
     let mut restarted = Election::new(settings(1), 0);
     restarted.step(ms(0), Input::Raft(view(1, None)));
-    restarted.step(ms(0), own(10));
+    restarted.step(ms(0), local_load(10));
     let id = round(2, 9);
-    let ask = query(id, Some(leadership(1, 1)), Cause::NoCoordinator);
-    assert_eq!(restarted.step(ms(10), received(2, ask)), [send(2, response(id, standing(1, 10, GONE), None))]);
+    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::NoCoordinator);
+    assert_eq!(restarted.step(ms(10), received(2, load_query)), [send(2, response(id, standing(1, 10, GONE), None))]);
 
-    let mut other = follower(3, 70);
+    let mut peer = follower(3, 70);
     let id = round(1, 1);
-    let ask = query(id, Some(leadership(1, 1)), Cause::NoCoordinator);
-    let answer = response(id, standing(3, 70, GONE), Some(leadership(1, 1)));
-    assert_eq!(other.step(ms(10), received(1, ask)), [send(1, answer)], "node 3 takes its word, without a probe");
+    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::NoCoordinator);
+    let load_response = response(id, standing(3, 70, GONE), Some(leadership(1, 1)));
+    assert_eq!(
+        peer.step(ms(10), received(1, load_query)),
+        [send(1, load_response)],
+        "node 3 takes its word, without a probe"
+    );
 }
 
 /// E3: a single node cannot depose a coordinator that the others can reach. It makes six quick retries, because the
 /// others may detect a crash milliseconds later, and then backs off.
 #[test]
-fn e3_one_node_alone_cannot_replace_a_coordinator() {
-    let mut election = caller(2, 0);
+fn e3_single_node_cannot_depose_coordinator() {
+    let mut election = initiator_in_round(2, 0);
     let mut now = 12;
     for number in 1..=6 {
         assert_eq!(
@@ -133,7 +137,7 @@ fn e3_one_node_alone_cannot_replace_a_coordinator() {
         );
         assert_eq!(election.step(ms(now + 2), Input::Tick), [], "the next round is called after 3 ms");
         assert_eq!(election.step(ms(now + 3), Input::Tick), round_effects(2, number + 1));
-        assert_eq!(election.step(ms(now + 4), found(round(2, number + 1), GONE)), []);
+        assert_eq!(election.step(ms(now + 4), probe_result(round(2, number + 1), GONE)), []);
         now += 5;
     }
     assert_eq!(
@@ -152,44 +156,51 @@ fn e3_one_node_alone_cannot_replace_a_coordinator() {
 
 /// E3: if a quorum has no working coordinator but does not report it as gone, the nominee uses pre-vote.
 #[test]
-fn e3_without_an_agreed_death_the_nominee_campaigns_by_pre_vote() {
-    let mut election = caller(2, 0);
+fn e3_nominee_uses_pre_vote_without_agreed_death() {
+    let mut election = initiator_in_round(2, 0);
     assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), standing(3, 50, Finding::RaftSilent), None))),
-        [campaign(Campaign::PreVote, 1)]
+        election.step(ms(13), received(3, response(round(2, 1), standing(3, 50, ProbeVerdict::RaftSilent), None))),
+        [campaign(CampaignKind::PreVote, 1)]
     );
 }
 
 /// E3: a nominee whose own verdict is not `Gone` is nominated for a pre-vote, regardless of the quorum's verdicts.
 #[test]
-fn e3_a_nominee_that_did_not_find_the_death_campaigns_by_pre_vote() {
+fn e3_nominee_without_gone_verdict_uses_pre_vote() {
     let mut settings = settings(2);
     settings.nodes = (1..=5).map(NodeId).collect();
-    let mut five = view(1, Some(1));
-    five.voters = (1..=5).map(member).collect();
+    let mut five_node_view = view(1, Some(1));
+    five_node_view.voters = (1..=5).map(member).collect();
     let mut election = Election::new(settings, 0);
-    election.step(ms(0), Input::Raft(five.clone()));
-    election.step(ms(0), own(50));
+    election.step(ms(0), Input::Raft(five_node_view.clone()));
+    election.step(ms(0), local_load(50));
     election.step(ms(10), suspected(1));
-    election.step(ms(11), found(round(2, 1), GONE));
-    let answer = |of, load, finding| {
-        let (round, standing, latest) = (round(2, 1), standing(of, load, finding), None);
-        received(of, ElectionMessage::LoadResponse { round, standing, latest, voters: five.voters.clone() })
+    election.step(ms(11), probe_result(round(2, 1), GONE));
+    let load_response = |node_id, load, verdict| {
+        let (round, standing, latest) = (round(2, 1), standing(node_id, load, verdict), None);
+        received(
+            node_id,
+            ElectionMessage::LoadResponse { round, standing, latest, voters: five_node_view.voters.clone() },
+        )
     };
-    assert_eq!(election.step(ms(12), answer(3, 60, GONE)), []);
-    assert_eq!(election.step(ms(12), answer(4, 70, GONE)), []);
-    let standings =
-        vec![standing(5, 0, Finding::RaftSilent), standing(2, 50, GONE), standing(3, 60, GONE), standing(4, 70, GONE)];
+    assert_eq!(election.step(ms(12), load_response(3, 60, GONE)), []);
+    assert_eq!(election.step(ms(12), load_response(4, 70, GONE)), []);
+    let standings = vec![
+        standing(5, 0, ProbeVerdict::RaftSilent),
+        standing(2, 50, GONE),
+        standing(3, 60, GONE),
+        standing(4, 70, GONE),
+    ];
     assert_eq!(
-        election.step(ms(13), answer(5, 0, Finding::RaftSilent)),
-        [send(5, nomination(round(2, 1), standings, Campaign::PreVote))]
+        election.step(ms(13), load_response(5, 0, ProbeVerdict::RaftSilent)),
+        [send(5, nomination(round(2, 1), standings, CampaignKind::PreVote))]
     );
 }
 
 /// E1: without responses from a quorum, the round times out after 60 ms and the next one starts after the backoff.
 #[test]
-fn e1_without_a_majority_nobody_is_nominated() {
-    let mut election = caller(2, 0);
+fn e1_no_nomination_without_quorum() {
+    let mut election = initiator_in_round(2, 0);
     assert_eq!(election.step(ms(69), Input::Tick), []);
     assert_eq!(election.step(ms(70), Input::Tick), [], "the round ends");
     assert_eq!(election.step(ms(109), Input::Tick), []);
@@ -197,19 +208,21 @@ fn e1_without_a_majority_nobody_is_nominated() {
 }
 
 #[test]
-fn e1_a_round_does_not_wait_for_a_lost_node() {
-    let mut election = caller(2, 0);
+fn e1_round_does_not_wait_for_suspected_node() {
+    let mut election = initiator_in_round(2, 0);
     election.step(ms(12), suspected(3));
     assert_eq!(election.phase(), Phase::Idle, "the round has ended at once, without a majority");
 }
 
 /// E1: a later leadership in a response is recorded and cancels the round.
 #[test]
-fn e1_a_later_leadership_ends_the_round() {
-    let mut election = caller(2, 0);
+fn e1_later_leadership_cancels_round() {
+    let mut election = initiator_in_round(2, 0);
     assert_eq!(
-        election
-            .step(ms(12), received(3, response(round(2, 1), standing(3, 0, Finding::Unknown), Some(leadership(2, 3))))),
+        election.step(
+            ms(12),
+            received(3, response(round(2, 1), standing(3, 0, ProbeVerdict::Unknown), Some(leadership(2, 3))))
+        ),
         [Effect::CoordinatorConfirmed(leadership(2, 3))]
     );
     assert_eq!(election.phase(), Phase::Idle);
@@ -217,8 +230,8 @@ fn e1_a_later_leadership_ends_the_round() {
 
 /// E1: a response is accepted only if it matches the current round and carries the sender's own standing.
 #[test]
-fn e1_answers_count_in_their_own_round_only() {
-    let mut election = caller(2, 50);
+fn e1_response_with_wrong_round_or_sender_is_ignored() {
+    let mut election = initiator_in_round(2, 50);
     assert_eq!(election.step(ms(12), received(3, response(round(2, 7), standing(3, 0, GONE), None))), []);
     assert_eq!(election.step(ms(12), received(3, response(round(2, 1), standing(1, 0, GONE), None))), []);
     assert_eq!(election.phase(), Phase::Calling);
@@ -227,13 +240,16 @@ fn e1_answers_count_in_their_own_round_only() {
 /// E3: if the nominee times out, the round's next-ranked node is nominated. When no candidate is left, an alarm is
 /// raised and a new round starts after the backoff.
 #[test]
-fn e3_after_a_silent_nominee_the_next_in_rank_is_nominated() {
-    let mut election = caller(2, 50);
+fn e3_nominee_timeout_falls_back_to_next_candidate() {
+    let mut election = initiator_in_round(2, 50);
     election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, GONE), None)));
     assert_eq!(election.step(ms(162), Input::Tick), []);
-    assert_eq!(election.step(ms(163), Input::Tick), [campaign(Campaign::AgreedDeath, 1)]);
-    assert_eq!(election.step(ms(264), refused(1)), [Effect::CampaignRefused { term: Term(1), why: "no".into() }]);
-    assert_eq!(election.step(ms(304), Input::Tick), [campaign(Campaign::AgreedDeath, 1)], "after the back-off");
+    assert_eq!(election.step(ms(163), Input::Tick), [campaign(CampaignKind::AgreedDeath, 1)]);
+    assert_eq!(
+        election.step(ms(264), campaign_rejected(1)),
+        [Effect::CampaignRefused { term: Term(1), why: "no".into() }]
+    );
+    assert_eq!(election.step(ms(304), Input::Tick), [campaign(CampaignKind::AgreedDeath, 1)], "after the back-off");
     let alarm = Effect::Alarm(
         "no node could be elected: 2 of 3 voters answered [NodeId(3), NodeId(2)], and none of them could win".into(),
     );
@@ -243,81 +259,81 @@ fn e3_after_a_silent_nominee_the_next_in_rank_is_nominated() {
 
 /// E3: accepting a pre-vote nomination extends the deadline by the lease, but only once.
 #[test]
-fn e3_a_nominee_with_a_pre_vote_gets_the_lease_as_extra_time() {
-    let mut election = caller(2, 50);
-    let standings = vec![standing(3, 20, Finding::RaftSilent), standing(2, 50, GONE)];
+fn e3_pre_vote_extends_deadline_by_lease() {
+    let mut election = initiator_in_round(2, 50);
+    let standings = vec![standing(3, 20, ProbeVerdict::RaftSilent), standing(2, 50, GONE)];
     assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, Finding::RaftSilent), None))),
-        [send(3, nomination(round(2, 1), standings, Campaign::PreVote))]
+        election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, ProbeVerdict::RaftSilent), None))),
+        [send(3, nomination(round(2, 1), standings, CampaignKind::PreVote))]
     );
     election.step(ms(14), received(3, ElectionMessage::Ok { round: round(2, 1) }));
     election.step(ms(14), received(3, ElectionMessage::Ok { round: round(2, 1) }));
     assert_eq!(election.step(ms(462), Input::Tick), []);
-    assert_eq!(election.step(ms(463), Input::Tick), [campaign(Campaign::PreVote, 1)]);
+    assert_eq!(election.step(ms(463), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
 }
 
 /// E1: after a full cluster restart, no coordinator is known, so a round starts with that cause and the nominee uses
 /// pre-vote.
 #[test]
-fn e1_after_a_restart_of_everything_a_round_is_called() {
+fn e1_full_cluster_restart_starts_round() {
     let mut election = Election::new(settings(2), 0);
     assert_eq!(election.step(ms(0), Input::Raft(view(4, None))), []);
-    assert_eq!(election.step(ms(39), own(0)), []);
-    let ask = |to| send(to, query(round(2, 1), None, Cause::NoCoordinator));
-    assert_eq!(election.step(ms(40), Input::Tick), [ask(1), ask(3)]);
-    let answer = response(round(2, 1), standing(3, 5, Finding::Unknown), None);
-    assert_eq!(election.step(ms(41), received(3, answer)), []);
+    assert_eq!(election.step(ms(39), local_load(0)), []);
+    let query_to = |to| send(to, query(round(2, 1), None, ElectionCause::NoCoordinator));
+    assert_eq!(election.step(ms(40), Input::Tick), [query_to(1), query_to(3)]);
+    let load_response = response(round(2, 1), standing(3, 5, ProbeVerdict::Unknown), None);
+    assert_eq!(election.step(ms(41), received(3, load_response)), []);
     assert_eq!(
         election.step(ms(100), Input::Tick),
-        [Effect::Campaign { campaign: Campaign::PreVote, term: Term(4), vacancy: None, members: vec![] }]
+        [Effect::Campaign { campaign: CampaignKind::PreVote, term: Term(4), vacancy: None, members: vec![] }]
     );
 }
 
 /// E1: a query is ignored unless it comes from the round's initiator.
 #[test]
-fn e1_a_question_in_another_nodes_name_is_not_answered() {
+fn e1_query_from_non_initiator_is_ignored() {
     let mut election = follower(3, 0);
-    let foreign = query(round(2, 1), Some(leadership(1, 1)), Cause::Silence);
-    assert_eq!(election.step(ms(10), received(1, foreign)), []);
+    let wrong_sender = query(round(2, 1), Some(leadership(1, 1)), ElectionCause::Silence);
+    assert_eq!(election.step(ms(10), received(1, wrong_sender)), []);
 }
 
 /// E1: a coordinator that is still Raft leader locally is not nominated, regardless of load, because it cannot
 /// campaign.
 #[test]
-fn e1_a_coordinator_that_believes_that_it_leads_is_not_nominated() {
+fn e1_incumbent_leader_is_not_nominated() {
     let mut election = follower(2, 50);
-    election.step(ms(10), Input::Suspected { node: node(1), cause: Cause::RaftSilence });
-    election.step(ms(11), found(round(2, 1), Finding::RaftSilent));
-    let coordinator = response(round(2, 1), standing(1, 0, ALIVE), Some(leadership(1, 1)));
-    assert_eq!(election.step(ms(12), received(1, coordinator)), []);
-    let other = response(round(2, 1), standing(3, 60, Finding::RaftSilent), None);
-    assert_eq!(election.step(ms(13), received(3, other)), [campaign(Campaign::PreVote, 1)]);
+    election.step(ms(10), Input::Suspected { node: node(1), cause: ElectionCause::RaftSilence });
+    election.step(ms(11), probe_result(round(2, 1), ProbeVerdict::RaftSilent));
+    let coordinator_response = response(round(2, 1), standing(1, 0, ALIVE), Some(leadership(1, 1)));
+    assert_eq!(election.step(ms(12), received(1, coordinator_response)), []);
+    let peer_response = response(round(2, 1), standing(3, 60, ProbeVerdict::RaftSilent), None);
+    assert_eq!(election.step(ms(13), received(3, peer_response)), [campaign(CampaignKind::PreVote, 1)]);
 }
 
 /// E3: an `Ok` from a node other than the nominee does not extend the deadline.
 #[test]
-fn e3_only_the_nominees_own_ok_gives_it_more_time() {
-    let mut election = caller(2, 50);
-    election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, Finding::RaftSilent), None)));
+fn e3_only_nominee_ack_extends_deadline() {
+    let mut election = initiator_in_round(2, 50);
+    election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, ProbeVerdict::RaftSilent), None)));
     election.step(ms(14), received(1, ElectionMessage::Ok { round: round(2, 1) }));
-    assert_eq!(election.step(ms(163), Input::Tick), [campaign(Campaign::PreVote, 1)]);
+    assert_eq!(election.step(ms(163), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
 }
 
 /// E1: if a later term without a leader is known, the round's cause is `NoCoordinator`. The old coordinator's failure
 /// is irrelevant, so it is not probed.
 #[test]
-fn e1_a_later_term_without_a_leader_changes_the_cause_of_the_round() {
+fn e1_later_leaderless_term_changes_round_cause() {
     let mut election = follower(2, 0);
     election.step(ms(5), Input::Raft(view(2, None)));
     assert_eq!(election.step(ms(10), suspected(1)), []);
-    let ask = |to| send(to, query(round(2, 1), Some(leadership(1, 1)), Cause::NoCoordinator));
-    assert_eq!(election.step(ms(45), Input::Tick), [ask(1), ask(3)]);
+    let query_to = |to| send(to, query(round(2, 1), Some(leadership(1, 1)), ElectionCause::NoCoordinator));
+    assert_eq!(election.step(ms(45), Input::Tick), [query_to(1), query_to(3)]);
 }
 
 /// E1: attempts for one vacancy do not delay the first round for the next.
 #[test]
-fn e1_a_new_vacancy_does_not_wait_for_the_old_back_off() {
-    let mut election = caller(2, 0);
+fn e1_new_vacancy_resets_backoff() {
+    let mut election = initiator_in_round(2, 0);
     assert_eq!(election.step(ms(70), Input::Tick), [], "the back-off lasts until 110 ms");
     election.step(ms(71), Input::Raft(view(2, Some(3))));
     let effects = election.step(ms(72), suspected(3));
@@ -327,82 +343,86 @@ fn e1_a_new_vacancy_does_not_wait_for_the_old_back_off() {
 
 /// E3: if a coordinator recovers and is then suspected again, the quick retry budget is reset.
 #[test]
-fn e3_after_a_second_loss_rounds_are_repeated_quickly_again() {
+fn e3_second_failure_gets_fresh_quick_retries() {
     let mut election = follower_with(Settings { quick_retries: 1, ..settings(2) }, 0);
-    let disagree = |election: &mut Election, now, number| {
-        election.step(ms(now), found(round(2, number), GONE));
+    let run_disputed_round = |election: &mut Election, now, number| {
+        election.step(ms(now), probe_result(round(2, number), GONE));
         let alive = response(round(2, number), standing(3, 50, ALIVE), Some(leadership(1, 1)));
         assert_eq!(election.step(ms(now), received(3, alive)), []);
     };
     election.step(ms(10), suspected(1));
-    disagree(&mut election, 10, 1);
+    run_disputed_round(&mut election, 10, 1);
     assert_eq!(election.step(ms(13), Input::Tick), round_effects(2, 2));
     election.step(ms(14), Input::Trusted { node: node(1) });
     election.step(ms(15), suspected(1));
-    disagree(&mut election, 16, 3);
+    run_disputed_round(&mut election, 16, 3);
     assert_eq!(election.step(ms(19), Input::Tick), round_effects(2, 4));
 }
 
 /// E1: duplicate queries and responses do not change a frozen load (found by the model checker).
 #[test]
-fn e1_a_repeated_question_or_answer_does_not_change_the_load() {
+fn e1_duplicate_query_or_response_keeps_frozen_load() {
     let mut election = follower(3, 70);
     let id = round(2, 9);
-    let ask = query(id, Some(leadership(1, 1)), Cause::ConnectionRefused);
-    election.step(ms(10), received(2, ask.clone()));
-    election.step(ms(11), found(id, GONE));
-    election.step(ms(11), own(5));
-    assert_eq!(election.step(ms(12), received(2, ask)), []);
+    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::ConnectionRefused);
+    election.step(ms(10), received(2, load_query.clone()));
+    election.step(ms(11), probe_result(id, GONE));
+    election.step(ms(11), local_load(5));
+    assert_eq!(election.step(ms(12), received(2, load_query)), []);
 
-    let mut caller = follower(2, 50);
-    caller.step(ms(1), Input::Raft(RaftView { voters: (1..=5).map(member).collect(), ..view(1, Some(1)) }));
-    caller.step(ms(10), suspected(1));
-    caller.step(ms(11), found(round(2, 1), GONE));
+    let mut initiator = follower(2, 50);
+    initiator.step(ms(1), Input::Raft(RaftView { voters: (1..=5).map(member).collect(), ..view(1, Some(1)) }));
+    initiator.step(ms(10), suspected(1));
+    initiator.step(ms(11), probe_result(round(2, 1), GONE));
     // Node 5 does not respond, so the round stays open.
-    assert_eq!(caller.step(ms(12), received(4, response(round(2, 1), standing(4, 70, GONE), None))), []);
+    assert_eq!(initiator.step(ms(12), received(4, response(round(2, 1), standing(4, 70, GONE), None))), []);
     for load in [60, 0] {
-        assert_eq!(caller.step(ms(12), received(3, response(round(2, 1), standing(3, load, GONE), None))), []);
+        assert_eq!(initiator.step(ms(12), received(3, response(round(2, 1), standing(3, load, GONE), None))), []);
     }
-    assert_eq!(caller.step(ms(70), Input::Tick), [campaign(Campaign::AgreedDeath, 1)], "the first answer counts: 0.60");
+    assert_eq!(
+        initiator.step(ms(70), Input::Tick),
+        [campaign(CampaignKind::AgreedDeath, 1)],
+        "the first answer counts: 0.60"
+    );
 }
 
 /// E1: a node reports the same load to all initiators for one vacancy, even though its load changes within
 /// milliseconds. Otherwise the initiators could nominate different nodes.
 #[test]
-fn e1_all_callers_in_one_vacancy_get_the_same_load() {
+fn e1_all_initiators_of_a_vacancy_see_same_load() {
     let mut election = follower(3, 70);
-    let ask = query(round(2, 1), Some(leadership(1, 1)), Cause::ConnectionRefused);
-    election.step(ms(10), received(2, ask));
-    election.step(ms(11), own(5));
+    let load_query = query(round(2, 1), Some(leadership(1, 1)), ElectionCause::ConnectionRefused);
+    election.step(ms(10), received(2, load_query));
+    election.step(ms(11), local_load(5));
     // This node then starts its own round. With its current load, it would rank first.
     election.step(ms(12), suspected(1));
-    election.step(ms(13), found(round(3, 1), GONE));
+    election.step(ms(13), probe_result(round(3, 1), GONE));
     let standings = vec![standing(2, 50, GONE), standing(3, 70, GONE)];
     assert_eq!(
         election.step(ms(14), received(2, response(round(3, 1), standing(2, 50, GONE), None))),
-        [send(2, nomination(round(3, 1), standings, Campaign::AgreedDeath))]
+        [send(2, nomination(round(3, 1), standings, CampaignKind::AgreedDeath))]
     );
 }
 
 /// E1: a load is frozen for one round timeout and one vacancy only. A vacancy can last for hours, and a stale load must
 /// not decide the election.
 #[test]
-fn e1_a_load_is_frozen_only_for_the_time_of_a_round() {
+fn e1_frozen_load_expires_after_round_timeout() {
     let mut election = follower(3, 70);
     let mut load_at = |now, number, vacancy: Option<Leadership>| {
         let id = round(2, number);
-        let asked = election.step(ms(now), received(2, query(id, vacancy, Cause::NoCoordinator)));
-        let found = election.step(ms(now), found(id, GONE));
-        election.step(ms(now), own(5));
-        asked.into_iter().chain(found).find_map(|effect| match effect {
+        let query_effects = election.step(ms(now), received(2, query(id, vacancy, ElectionCause::NoCoordinator)));
+        let probe_effects = election.step(ms(now), probe_result(id, GONE));
+        election.step(ms(now), local_load(5));
+        query_effects.into_iter().chain(probe_effects).find_map(|effect| match effect {
             Effect::Send { message: ElectionMessage::LoadResponse { standing, .. }, .. } => Some(standing.load),
             _ => None,
         })
     };
-    let [first, present] = [70, 5].map(|load| Some(Load::from_hundredths(load)));
+    let [frozen, current] = [70, 5].map(|load| Some(Load::from_hundredths(load)));
     let vacancy = Some(leadership(1, 1));
-    assert_eq!(load_at(10, 1, vacancy), first);
-    assert_eq!(load_at(60, 2, vacancy), first);
-    assert_eq!(load_at(65, 3, None), present, "another vacancy");
-    assert_eq!(load_at(70, 4, vacancy), present, "60 ms after the first question");
+    assert_eq!(load_at(10, 1, vacancy), frozen);
+    assert_eq!(load_at(60, 2, vacancy), frozen);
+    assert_eq!(load_at(65, 3, None), current, "another vacancy");
+    assert_eq!(load_at(70, 4, vacancy), current, "60 ms after the first question");
 }

@@ -2,78 +2,84 @@
 
 use super::*;
 
-fn own_state(state: NodeState) -> Input {
+fn local_state(state: NodeState) -> Input {
     Input::Own { load: Load::from_hundredths(20), state }
 }
 
 /// E5: a Failed node abandons its round, sends no responses and starts no rounds. After recovering, it first waits for
 /// the backoff.
 #[test]
-fn e5_a_failed_node_takes_part_in_nothing() {
-    let mut election = caller(2, 20);
-    assert_eq!(election.step(ms(12), own_state(NodeState::Failed)), []);
+fn e5_failed_node_does_not_participate() {
+    let mut election = initiator_in_round(2, 20);
+    assert_eq!(election.step(ms(12), local_state(NodeState::Failed)), []);
     assert_eq!(election.phase(), Phase::Idle);
     assert_eq!(election.step(ms(13), received(3, response(round(2, 1), standing(3, 50, GONE), None))), []);
-    assert_eq!(election.step(ms(14), received(3, query(round(3, 1), Some(leadership(1, 1)), Cause::Silence))), []);
+    assert_eq!(
+        election.step(ms(14), received(3, query(round(3, 1), Some(leadership(1, 1)), ElectionCause::Silence))),
+        []
+    );
     assert_eq!(election.step(ms(20_000), Input::Tick), []);
-    assert_eq!(election.step(ms(20_001), own_state(NodeState::Recovering)), [], "the dead-man switch stays off");
+    assert_eq!(election.step(ms(20_001), local_state(NodeState::Recovering)), [], "the dead-man switch stays off");
     assert_eq!(election.step(ms(20_040), Input::Tick), []);
     assert_eq!(election.step(ms(20_041), Input::Tick), round_effects(2, 2));
 }
 
 /// E5: a Recovering node responds to a round and reports its state in its standing.
 #[test]
-fn e5_a_recovering_node_answers() {
+fn e5_recovering_node_responds() {
     let mut election = follower(3, 0);
-    election.step(ms(1), own_state(NodeState::Recovering));
+    election.step(ms(1), local_state(NodeState::Recovering));
     let id = round(2, 1);
-    election.step(ms(10), received(2, query(id, Some(leadership(1, 1)), Cause::Silence)));
-    let recovering = Standing { state: NodeState::Recovering, ..standing(3, 20, GONE) };
-    assert_eq!(election.step(ms(11), found(id, GONE)), [send(2, response(id, recovering, Some(leadership(1, 1))))]);
+    election.step(ms(10), received(2, query(id, Some(leadership(1, 1)), ElectionCause::Silence)));
+    let recovering = CandidateStatus { state: NodeState::Recovering, ..standing(3, 20, GONE) };
+    assert_eq!(
+        election.step(ms(11), probe_result(id, GONE)),
+        [send(2, response(id, recovering, Some(leadership(1, 1))))]
+    );
 }
 
 /// E6: native elections are enabled after 5 s without a coordinator. Once there has been a coordinator again, the next
 /// round that reaches a quorum disables them.
 #[test]
-fn e6_the_dead_man_switch_lets_raft_elect_by_itself() {
-    let mut election = caller(2, 20);
-    let on = Effect::NativeElections(NativeElections::On);
-    let off = Effect::NativeElections(NativeElections::Off);
+fn e6_dead_man_switch_enables_native_elections() {
+    let mut election = initiator_in_round(2, 20);
+    let enable = Effect::NativeElections(NativeElections::On);
+    let disable = Effect::NativeElections(NativeElections::Off);
     for now in 12..5010 {
-        assert!(!election.step(ms(now), Input::Tick).contains(&on), "at {now} ms");
+        assert!(!election.step(ms(now), Input::Tick).contains(&enable), "at {now} ms");
     }
     let effects = election.step(ms(5010), Input::Tick);
-    assert!(effects.contains(&on), "{effects:?}");
-    let mut answered_round = |from: u64| {
-        let called_at = |now| {
+    assert!(effects.contains(&enable), "{effects:?}");
+    let mut run_round = |start_ms: u64| {
+        let round_started_at = |now| {
             let effects = election.step(ms(now), Input::Tick);
             effects.into_iter().find_map(|effect| match effect {
                 Effect::AskFinding { round, .. } => Some((now, round)),
                 _ => None,
             })
         };
-        let (now, id) = (from..from + 200).find_map(called_at).expect("a round is called every 100 ms");
-        election.step(ms(now + 1), found(id, GONE));
+        let (now, id) = (start_ms..start_ms + 200).find_map(round_started_at).expect("a round is called every 100 ms");
+        election.step(ms(now + 1), probe_result(id, GONE));
         let effects = election.step(ms(now + 2), received(3, response(id, standing(3, 50, GONE), None)));
         election.step(ms(now + 3), Input::Trusted { node: node(1) });
         election.step(ms(now + 4), suspected(1));
         effects
     };
-    assert_eq!(answered_round(5011), [campaign(Campaign::AgreedDeath, 1)], "Raft's own elections stay on");
-    let effects = answered_round(5300);
-    assert_eq!(effects, [off, campaign(Campaign::AgreedDeath, 1)]);
+    assert_eq!(run_round(5011), [campaign(CampaignKind::AgreedDeath, 1)], "Raft's own elections stay on");
+    let effects = run_round(5300);
+    assert_eq!(effects, [disable, campaign(CampaignKind::AgreedDeath, 1)]);
 }
 
 /// E6, E7: with strategy `raft`, no round is started. The leader elected by Raft announces itself and records the loads
 /// from heartbeats.
 #[test]
-fn e6_with_strategy_raft_no_round_is_called() {
+fn e6_raft_strategy_starts_no_rounds() {
     let mut election = Election::new(Settings { strategy: Strategy::Raft, ..settings(2) }, 0);
     assert_eq!(
         election.step(ms(0), Input::Raft(view(1, Some(1)))),
         [Effect::CoordinatorConfirmed(leadership(1, 1)), Effect::NativeElections(NativeElections::On)]
     );
-    election.step(ms(0), own(20));
+    election.step(ms(0), local_load(20));
     assert_eq!(election.step(ms(5), heartbeat(3, leadership(1, 1))), []);
     assert_eq!(election.step(ms(10), suspected(1)), [Effect::CoordinatorLost]);
     assert_eq!(election.step(ms(300), Input::Tick), []);
@@ -82,8 +88,8 @@ fn e6_with_strategy_raft_no_round_is_called() {
         coordinator: leadership(2, 2),
         vacancy: Some(leadership(1, 1)),
         caller: None,
-        cause: Cause::ConnectionRefused,
-        standings: vec![standing(3, 7, Finding::Unknown), standing(2, 20, Finding::Unknown)],
+        cause: ElectionCause::ConnectionRefused,
+        standings: vec![standing(3, 7, ProbeVerdict::Unknown), standing(2, 20, ProbeVerdict::Unknown)],
         campaign: None,
         votes: vec![],
         voters: 3,

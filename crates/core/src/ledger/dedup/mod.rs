@@ -16,99 +16,103 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::ledger::{Answer, Caller, Done, Expectation, KvOperation, KvResult, Refused, Stamp};
-use image_cloud_base::protocol::rights::{ImageCommand, ImageDone};
-use image_cloud_base::protocol::user::SIGNED_WITHIN_MS;
+use image_cloud_base::protocol::ledger::{
+    Caller, CommandOutput, CommandRejection, CommandResult, Expectation, KvOperation, KvResult, LedgerTime,
+};
+use image_cloud_base::protocol::rights::{ImageCommand, ImageOutcome};
+use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use serde::{Deserialize, Serialize};
 
-use self::bloom_filter::Hash;
-use self::table::AnswerTable;
+use self::bloom_filter::IdHash;
+use self::table::ResultTable;
 use super::clock;
 
 /// Minimum retention of a cached result, in milliseconds (60 s). A client that retries later must first check whether
 /// its request was applied.
-pub const ANSWERS_KEPT_MS: u64 = 60_000;
+pub const DEDUP_TTL_MS: u64 = 60_000;
 
 /// Minimum retention of the result of a command that was not added to an image's record, in milliseconds. Covers the
 /// validity of the command's signature, whose timestamp may be two minutes ahead and is accepted for another two
 /// minutes.
-pub(super) const WITHOUT_TRACE_KEPT_MS: u64 = 2 * SIGNED_WITHIN_MS;
+pub(super) const UNRECORDED_DEDUP_TTL_MS: u64 = 2 * MAX_SIGNATURE_SKEW_MS;
 
 /// Time span covered by one generation, in milliseconds. A generation's results expire together.
-const GENERATION_MS: u64 = 10_000;
+const GENERATION_WINDOW_MS: u64 = 10_000;
 
 /// Bytes charged per cached result, excluding per-operation results. The actual size is about 40 bytes in a run and up
 /// to 190 in the map.
-const ANSWER_BYTES: u64 = 64;
+const RESULT_OVERHEAD_BYTES: u64 = 64;
 
 /// A hash of a request's contents: the first 8 bytes of its BLAKE3-256. It detects mistakes, not attacks: a client that
 /// finds a collision gets the first request's result for the second.
-type Content = u64;
+type Fingerprint = u64;
 
 /// The ID under which a result is cached: the request ID for an anonymous caller, or a hash of the caller and request
 /// ID for an authenticated one.
-type Id = [u8; 16];
+type DedupId = [u8; 16];
 
 /// A result's ID and the table that holds it. Anonymous callers choose arbitrary IDs, so they use a separate table to
 /// prevent collisions with authenticated callers' hashes.
-enum Key {
-    OfAnyone(Id),
-    OfKnown(Id),
+enum DedupKey {
+    Anonymous(DedupId),
+    Authenticated(DedupId),
 }
 
 /// Cached results, grouped into generations that expire as a unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Answers {
+#[serde(rename = "Answers")]
+pub(super) struct DedupTable {
     generations: VecDeque<Generation>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Generation {
     /// When the first result was added.
-    begun: Stamp,
+    begun: LedgerTime,
     /// When the last result was added.
-    last: Stamp,
+    last: LedgerTime,
     /// Results for anonymous callers, keyed by request ID. The IDs are consecutive if a client numbers its requests.
-    of_anyone: AnswerTable,
+    of_anyone: ResultTable,
     /// Results for authenticated callers, keyed by a hash of the caller and request ID.
-    of_known: AnswerTable,
+    of_known: ResultTable,
 }
 
 /// A cached result and its request's fingerprint. The layout is optimized for the common case of a single operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 // The released format fixtures use this type name.
 #[serde(rename = "Kept")]
-struct StoredAnswer {
-    content: Content,
+struct CachedResult {
+    content: Fingerprint,
     commit: u64,
     revision: u64,
-    outcome: Outcome,
+    outcome: CachedOutcome,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Outcome {
+#[serde(rename = "Outcome")]
+enum CachedOutcome {
     One(KvResult),
     /// `Arc<Vec<_>>` is one word. `Arc<[_]>` is a fat pointer and would enlarge every cached result.
     Several(Arc<Vec<KvResult>>),
-    Refused(Box<Refused>),
-    Image(Box<ImageDone>),
+    Refused(Box<CommandRejection>),
+    Image(Box<ImageOutcome>),
 }
 
 /// The outcome of looking up a request ID.
-pub(super) enum Known {
-    New,
-    Answered(Answer),
+pub(super) enum DedupLookup {
+    Miss,
+    Hit(CommandResult),
     /// The ID was already used for a different request.
-    OtherContent,
+    IdReused,
 }
 
 /// Hashes a write's operations. The request ID and the caller are excluded.
-pub(super) fn content(operations: &[KvOperation]) -> Content {
+pub(super) fn kv_fingerprint(operations: &[KvOperation]) -> Fingerprint {
     let mut hasher = blake3::Hasher::new();
     for operation in operations {
         match operation {
             KvOperation::Put { key, value, expires_in_ms } => {
-                let expires = expires_in_ms.map_or([0; 8], |after| after.saturating_add(1).to_be_bytes());
+                let expires = expires_in_ms.map_or([0; 8], |ttl_ms| ttl_ms.saturating_add(1).to_be_bytes());
                 hash_fields(&mut hasher, 0, &[key, value, &expires]);
             }
             KvOperation::Delete { key } => hash_fields(&mut hasher, 1, &[key]),
@@ -128,34 +132,34 @@ pub(super) fn content(operations: &[KvOperation]) -> Content {
 }
 
 /// Hashes a command's image and action. The terms, node and signature are excluded, because they may differ on a retry.
-pub(super) fn content_of_image(command: &ImageCommand) -> Content {
+pub(super) fn image_fingerprint(command: &ImageCommand) -> Fingerprint {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&command.image.0);
     command.action.hash_into(&mut hasher);
     short_hash(&hasher)
 }
 
-fn short_hash(hasher: &blake3::Hasher) -> Content {
-    let mut first = [0; 8];
-    hasher.finalize_xof().fill(&mut first);
-    Content::from_be_bytes(first)
+fn short_hash(hasher: &blake3::Hasher) -> Fingerprint {
+    let mut prefix = [0; 8];
+    hasher.finalize_xof().fill(&mut prefix);
+    Fingerprint::from_be_bytes(prefix)
 }
 
-impl Key {
-    fn of(caller: Caller, request: RequestId) -> Key {
-        let hashed = |parts: &[&[u8]]| {
+impl DedupKey {
+    fn new(caller: Caller, request: RequestId) -> DedupKey {
+        let hashed_key = |parts: &[&[u8]]| {
             let mut hasher = blake3::Hasher::new();
             for part in parts {
                 hasher.update(part);
             }
-            let mut id = Id::default();
+            let mut id = DedupId::default();
             hasher.update(&request.0).finalize_xof().fill(&mut id);
-            Key::OfKnown(id)
+            DedupKey::Authenticated(id)
         };
         match caller {
-            Caller::Anyone => Key::OfAnyone(request.0),
-            Caller::Administrator => hashed(&[&[1]]),
-            Caller::User(user) => hashed(&[&[2], &user.0]),
+            Caller::Anyone => DedupKey::Anonymous(request.0),
+            Caller::Administrator => hashed_key(&[&[1]]),
+            Caller::User(user) => hashed_key(&[&[2], &user.0]),
         }
     }
 }
@@ -168,43 +172,50 @@ fn hash_fields(hasher: &mut blake3::Hasher, kind: u8, fields: &[&[u8]]) {
     }
 }
 
-impl Answers {
-    pub fn find(&self, caller: Caller, id: RequestId, content: Content) -> Known {
-        let found = match Key::of(caller, id) {
-            Key::OfAnyone(id) => self.find_in(&id, |generation| &generation.of_anyone),
-            Key::OfKnown(id) => self.find_in(&id, |generation| &generation.of_known),
+impl DedupTable {
+    pub fn lookup(&self, caller: Caller, id: RequestId, fingerprint: Fingerprint) -> DedupLookup {
+        let cached = match DedupKey::new(caller, id) {
+            DedupKey::Anonymous(id) => self.lookup_in(&id, |generation| &generation.of_anyone),
+            DedupKey::Authenticated(id) => self.lookup_in(&id, |generation| &generation.of_known),
         };
-        match found {
-            None => Known::New,
-            Some(kept) if kept.content != content => Known::OtherContent,
-            Some(kept) => Known::Answered(kept.answer()),
+        match cached {
+            None => DedupLookup::Miss,
+            Some(cached) if cached.content != fingerprint => DedupLookup::IdReused,
+            Some(cached) => DedupLookup::Hit(cached.to_result()),
         }
     }
 
-    fn find_in(&self, id: &Id, table: impl Fn(&Generation) -> &AnswerTable) -> Option<StoredAnswer> {
-        let hash = Hash::of(id);
+    fn lookup_in(&self, id: &DedupId, table: impl Fn(&Generation) -> &ResultTable) -> Option<CachedResult> {
+        let hash = IdHash::new(id);
         self.generations.iter().rev().find_map(|generation| table(generation).get(id, hash))
     }
 
-    /// Caches the result of a request for which [`Answers::find`] returned a miss.
-    pub fn keep(&mut self, now: Stamp, caller: Caller, id: RequestId, content: Content, answer: &Answer) {
-        if self.generations.back().is_none_or(|last| now.0 - last.begun.0 >= GENERATION_MS) {
+    /// Caches the result of a request for which [`DedupTable::lookup`] returned a miss.
+    pub fn insert(
+        &mut self,
+        now: LedgerTime,
+        caller: Caller,
+        id: RequestId,
+        fingerprint: Fingerprint,
+        result: &CommandResult,
+    ) {
+        if self.generations.back().is_none_or(|newest| now.0 - newest.begun.0 >= GENERATION_WINDOW_MS) {
             self.generations.back_mut().into_iter().for_each(Generation::close);
             self.generations.push_back(Generation { begun: now, ..Generation::default() });
         }
-        let Some(youngest) = self.generations.back_mut() else { return };
-        youngest.last = now;
-        let kept = StoredAnswer::new(content, answer);
-        match Key::of(caller, id) {
-            Key::OfAnyone(id) => youngest.of_anyone.insert(id, kept),
-            Key::OfKnown(id) => youngest.of_known.insert(id, kept),
+        let Some(newest) = self.generations.back_mut() else { return };
+        newest.last = now;
+        let cached = CachedResult::new(fingerprint, result);
+        match DedupKey::new(caller, id) {
+            DedupKey::Anonymous(id) => newest.of_anyone.insert(id, cached),
+            DedupKey::Authenticated(id) => newest.of_known.insert(id, cached),
         }
     }
 
-    /// Drops the generations whose newest result is older than `kept_ms` milliseconds.
-    pub fn forget(&mut self, now: Stamp, kept_ms: u64) {
-        let kept_for = clock::at_least(kept_ms);
-        while self.generations.front().is_some_and(|oldest| oldest.last.0 + kept_for < now.0) {
+    /// Drops the generations whose newest result is older than `ttl_ms` milliseconds.
+    pub fn expire(&mut self, now: LedgerTime, ttl_ms: u64) {
+        let retention = clock::with_drift_margin(ttl_ms);
+        while self.generations.front().is_some_and(|oldest| oldest.last.0 + retention < now.0) {
             self.generations.pop_front();
         }
     }
@@ -228,36 +239,36 @@ impl Generation {
     }
 }
 
-impl StoredAnswer {
+impl CachedResult {
     fn size_bytes(&self) -> u64 {
         let results = match &self.outcome {
-            Outcome::One(_) => 0,
-            Outcome::Several(results) => size_of_val(results.as_slice()),
-            Outcome::Refused(_) => size_of::<Refused>(),
-            Outcome::Image(_) => size_of::<ImageDone>(),
+            CachedOutcome::One(_) => 0,
+            CachedOutcome::Several(results) => size_of_val(results.as_slice()),
+            CachedOutcome::Refused(_) => size_of::<CommandRejection>(),
+            CachedOutcome::Image(_) => size_of::<ImageOutcome>(),
         };
-        ANSWER_BYTES + results as u64
+        RESULT_OVERHEAD_BYTES + results as u64
     }
 
-    fn new(content: Content, answer: &Answer) -> Self {
-        let outcome = match &answer.outcome {
-            Ok(Done::Kv(results)) if results.len() == 1 => Outcome::One(results[0]),
-            Ok(Done::Kv(results)) => Outcome::Several(Arc::new(results.clone())),
-            Ok(Done::Image(done)) => Outcome::Image(Box::new(*done)),
+    fn new(fingerprint: Fingerprint, result: &CommandResult) -> Self {
+        let outcome = match &result.outcome {
+            Ok(CommandOutput::Kv(results)) if results.len() == 1 => CachedOutcome::One(results[0]),
+            Ok(CommandOutput::Kv(results)) => CachedOutcome::Several(Arc::new(results.clone())),
+            Ok(CommandOutput::Image(output)) => CachedOutcome::Image(Box::new(*output)),
             // Results of user and inbox commands are never cached.
-            Ok(Done::User | Done::Letter(_)) => Outcome::Several(Arc::default()),
-            Err(refused) => Outcome::Refused(Box::new(*refused)),
+            Ok(CommandOutput::User | CommandOutput::Letter(_)) => CachedOutcome::Several(Arc::default()),
+            Err(error) => CachedOutcome::Refused(Box::new(*error)),
         };
-        StoredAnswer { content, commit: answer.commit, revision: answer.revision, outcome }
+        CachedResult { content: fingerprint, commit: result.commit, revision: result.revision, outcome }
     }
 
-    fn answer(&self) -> Answer {
+    fn to_result(&self) -> CommandResult {
         let outcome = match &self.outcome {
-            Outcome::One(result) => Ok(Done::Kv(vec![*result])),
-            Outcome::Several(results) => Ok(Done::Kv(results.as_ref().clone())),
-            Outcome::Refused(refused) => Err(**refused),
-            Outcome::Image(done) => Ok(Done::Image(**done)),
+            CachedOutcome::One(result) => Ok(CommandOutput::Kv(vec![*result])),
+            CachedOutcome::Several(results) => Ok(CommandOutput::Kv(results.as_ref().clone())),
+            CachedOutcome::Refused(error) => Err(**error),
+            CachedOutcome::Image(output) => Ok(CommandOutput::Image(**output)),
         };
-        Answer { commit: self.commit, revision: self.revision, outcome }
+        CommandResult { commit: self.commit, revision: self.revision, outcome }
     }
 }

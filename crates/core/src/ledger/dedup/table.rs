@@ -8,9 +8,9 @@ use imbl::OrdMap;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::bloom_filter::{Filter, Hash};
-use super::compact_run::Run;
-use super::{Id, StoredAnswer};
+use super::bloom_filter::{BloomFilter, IdHash};
+use super::compact_run::SortedRun;
+use super::{CachedResult, DedupId};
 
 /// Number of results per run. It may differ between replicas, because neither snapshots nor equality depend on run
 /// boundaries.
@@ -18,84 +18,84 @@ const RUN_LENGTH: usize = if cfg!(test) { 4 } else { 1 << 11 };
 
 /// Cached results by unique ID.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AnswerTable {
+pub(super) struct ResultTable {
     /// Each group has more runs than the next, which keeps the number of groups small.
-    groups: Vec<Arc<Group>>,
+    groups: Vec<Arc<RunGroup>>,
     /// Results not yet flushed to a run. This B-tree uses five times the memory of a run, because sequential request
     /// IDs leave its nodes half empty.
-    latest: OrdMap<Id, StoredAnswer>,
+    memtable: OrdMap<DedupId, CachedResult>,
     size_bytes: u64,
 }
 
 /// Runs that share a Bloom filter. A single filter lookup rules out almost every new ID.
 #[derive(Debug)]
-struct Group {
-    runs: Vec<Arc<Run>>,
-    filter: Filter,
+struct RunGroup {
+    runs: Vec<Arc<SortedRun>>,
+    filter: BloomFilter,
 }
 
-impl Group {
-    fn of(runs: Vec<Arc<Run>>) -> Arc<Group> {
+impl RunGroup {
+    fn new(runs: Vec<Arc<SortedRun>>) -> Arc<RunGroup> {
         let ids = || runs.iter().flat_map(|run| run.ids());
-        let filter = Filter::of(ids().count(), ids().map(Hash::of));
-        Arc::new(Group { runs, filter })
+        let filter = BloomFilter::new(ids().count(), ids().map(IdHash::new));
+        Arc::new(RunGroup { runs, filter })
     }
 
-    fn get(&self, id: &Id, hash: Hash) -> Option<StoredAnswer> {
-        if !self.filter.may_have(hash) {
+    fn get(&self, id: &DedupId, hash: IdHash) -> Option<CachedResult> {
+        if !self.filter.may_contain(hash) {
             return None;
         }
         self.runs.iter().find_map(|run| run.get(id))
     }
 }
 
-impl AnswerTable {
-    pub fn get(&self, id: &Id, hash: Hash) -> Option<StoredAnswer> {
-        self.latest.get(id).cloned().or_else(|| self.groups.iter().find_map(|group| group.get(id, hash)))
+impl ResultTable {
+    pub fn get(&self, id: &DedupId, hash: IdHash) -> Option<CachedResult> {
+        self.memtable.get(id).cloned().or_else(|| self.groups.iter().find_map(|group| group.get(id, hash)))
     }
 
     /// Inserts a result. `id` must not already be in the table.
-    pub fn insert(&mut self, id: Id, answer: StoredAnswer) {
-        debug_assert!(self.get(&id, Hash::of(&id)).is_none(), "an id has two answers");
-        self.size_bytes += answer.size_bytes();
-        self.latest.insert(id, answer);
-        if self.latest.len() >= RUN_LENGTH {
-            self.end_run();
-            self.merge_groups(|last, before| before <= last);
+    pub fn insert(&mut self, id: DedupId, result: CachedResult) {
+        debug_assert!(self.get(&id, IdHash::new(&id)).is_none(), "an id has two answers");
+        self.size_bytes += result.size_bytes();
+        self.memtable.insert(id, result);
+        if self.memtable.len() >= RUN_LENGTH {
+            self.flush_memtable();
+            self.merge_groups(|last, previous| previous <= last);
         }
     }
 
     /// Merges all results into one group. Called after the last insert.
     pub fn close(&mut self) {
-        self.end_run();
+        self.flush_memtable();
         self.merge_groups(|_, _| true);
     }
 
     /// Flushes the memtable into a new run.
-    fn end_run(&mut self) {
-        if !self.latest.is_empty() {
-            let answers: Vec<(Id, StoredAnswer)> = std::mem::take(&mut self.latest).into_iter().collect();
-            self.groups.push(Group::of(vec![Arc::new(Run::of(&answers))]));
+    fn flush_memtable(&mut self) {
+        if !self.memtable.is_empty() {
+            let entries: Vec<(DedupId, CachedResult)> = std::mem::take(&mut self.memtable).into_iter().collect();
+            self.groups.push(RunGroup::new(vec![Arc::new(SortedRun::from_sorted(&entries))]));
         }
     }
 
-    /// Merges the last group with its predecessors while `may_merge` returns `true`. The predicate receives the number
+    /// Merges the last group with its predecessors while `should_merge` returns `true`. The predicate receives the number
     /// of runs merged so far and the number of runs in the preceding group.
-    fn merge_groups(&mut self, may_merge: impl Fn(usize, usize) -> bool) {
+    fn merge_groups(&mut self, should_merge: impl Fn(usize, usize) -> bool) {
         let Some(last) = self.groups.pop() else { return };
         let mut runs = last.runs.clone();
-        while let Some(before) = self.groups.pop_if(|before| may_merge(runs.len(), before.runs.len())) {
-            runs.extend(before.runs.iter().cloned());
+        while let Some(previous) = self.groups.pop_if(|previous| should_merge(runs.len(), previous.runs.len())) {
+            runs.extend(previous.runs.iter().cloned());
         }
-        self.groups.push(if runs.len() > last.runs.len() { Group::of(runs) } else { last });
+        self.groups.push(if runs.len() > last.runs.len() { RunGroup::new(runs) } else { last });
     }
 
-    fn runs(&self) -> impl Iterator<Item = &Run> {
+    fn runs(&self) -> impl Iterator<Item = &SortedRun> {
         self.groups.iter().flat_map(|group| &group.runs).map(Arc::as_ref)
     }
 
     pub fn len(&self) -> usize {
-        self.runs().map(|run| run.ids().len()).sum::<usize>() + self.latest.len()
+        self.runs().map(|run| run.ids().len()).sum::<usize>() + self.memtable.len()
     }
 
     /// Approximate size of the results in bytes. Identical on every replica.
@@ -104,89 +104,89 @@ impl AnswerTable {
     }
 
     #[cfg(test)]
-    pub fn groups_and_runs(&self) -> (usize, usize) {
+    pub fn group_and_run_counts(&self) -> (usize, usize) {
         (self.groups.len(), self.runs().count())
     }
 
     /// Iterates over all results in ID order. Results in runs are decoded lazily.
-    fn in_order(&self) -> impl ExactSizeIterator<Item = (&Id, StoredAnswer)> {
+    fn iter_sorted(&self) -> impl ExactSizeIterator<Item = (&DedupId, CachedResult)> {
         let in_runs =
-            self.runs().flat_map(|run| (0..run.ids().len()).map(move |index| AnswerLocation::InRun { run, index }));
-        let latest = self.latest.iter().map(|(id, answer)| AnswerLocation::Latest { id, answer });
-        let mut all: Vec<AnswerLocation<'_>> = in_runs.chain(latest).collect();
-        all.sort_unstable_by_key(|location| location.id());
-        all.into_iter().map(|location| (location.id(), location.answer()))
+            self.runs().flat_map(|run| (0..run.ids().len()).map(move |index| ResultLocation::InRun { run, index }));
+        let in_memtable = self.memtable.iter().map(|(id, result)| ResultLocation::InMemtable { id, result });
+        let mut locations: Vec<ResultLocation<'_>> = in_runs.chain(in_memtable).collect();
+        locations.sort_unstable_by_key(|location| location.id());
+        locations.into_iter().map(|location| (location.id(), location.result()))
     }
 }
 
 /// Where a result is stored.
-enum AnswerLocation<'a> {
-    InRun { run: &'a Run, index: usize },
-    Latest { id: &'a Id, answer: &'a StoredAnswer },
+enum ResultLocation<'a> {
+    InRun { run: &'a SortedRun, index: usize },
+    InMemtable { id: &'a DedupId, result: &'a CachedResult },
 }
 
-impl<'a> AnswerLocation<'a> {
-    fn id(&self) -> &'a Id {
+impl<'a> ResultLocation<'a> {
+    fn id(&self) -> &'a DedupId {
         match self {
-            AnswerLocation::InRun { run, index } => &run.ids()[*index],
-            AnswerLocation::Latest { id, .. } => id,
+            ResultLocation::InRun { run, index } => &run.ids()[*index],
+            ResultLocation::InMemtable { id, .. } => id,
         }
     }
 
-    fn answer(&self) -> StoredAnswer {
+    fn result(&self) -> CachedResult {
         match self {
-            AnswerLocation::InRun { run, index } => run.answer(*index),
-            AnswerLocation::Latest { answer, .. } => (*answer).clone(),
+            ResultLocation::InRun { run, index } => run.result_at(*index),
+            ResultLocation::InMemtable { result, .. } => (*result).clone(),
         }
     }
 }
 
-impl PartialEq for AnswerTable {
-    fn eq(&self, other: &AnswerTable) -> bool {
-        self.in_order().eq(other.in_order())
+impl PartialEq for ResultTable {
+    fn eq(&self, other: &ResultTable) -> bool {
+        self.iter_sorted().eq(other.iter_sorted())
     }
 }
 
-impl Eq for AnswerTable {}
+impl Eq for ResultTable {}
 
 /// Serialized as a single map in ID order, independent of run boundaries.
-impl Serialize for AnswerTable {
+impl Serialize for ResultTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.in_order())
+        serializer.collect_map(self.iter_sorted())
     }
 }
 
-impl<'de> Deserialize<'de> for AnswerTable {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<AnswerTable, D::Error> {
-        struct Read;
-        impl<'de> Visitor<'de> for Read {
-            type Value = AnswerTable;
+impl<'de> Deserialize<'de> for ResultTable {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ResultTable, D::Error> {
+        struct TableVisitor;
+        impl<'de> Visitor<'de> for TableVisitor {
+            type Value = ResultTable;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("answers in the order of their ids")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<AnswerTable, A::Error> {
-                let (mut runs, mut run) = (Vec::new(), Vec::<(Id, StoredAnswer)>::new());
-                let (mut last, mut size_bytes) = (None, 0);
-                while let Some((id, answer)) = access.next_entry::<Id, StoredAnswer>()? {
-                    if last.replace(id).is_some_and(|last| last >= id) {
+            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<ResultTable, A::Error> {
+                let (mut runs, mut run) = (Vec::new(), Vec::<(DedupId, CachedResult)>::new());
+                let (mut last_id, mut size_bytes) = (None, 0);
+                while let Some((id, result)) = access.next_entry::<DedupId, CachedResult>()? {
+                    if last_id.replace(id).is_some_and(|last_id| last_id >= id) {
                         return Err(A::Error::custom("ids of answers are out of order"));
                     }
-                    size_bytes += answer.size_bytes();
-                    run.push((id, answer));
+                    size_bytes += result.size_bytes();
+                    run.push((id, result));
                     if run.len() >= RUN_LENGTH {
-                        runs.push(Arc::new(Run::of(&run)));
+                        runs.push(Arc::new(SortedRun::from_sorted(&run)));
                         run.clear();
                     }
                 }
                 if !run.is_empty() {
-                    runs.push(Arc::new(Run::of(&run)));
+                    runs.push(Arc::new(SortedRun::from_sorted(&run)));
                 }
-                let groups = if runs.is_empty() { Vec::new() } else { vec![Group::of(runs)] };
-                Ok(AnswerTable { groups, latest: OrdMap::new(), size_bytes })
+                let groups = if runs.is_empty() { Vec::new() } else { vec![RunGroup::new(runs)] };
+                Ok(ResultTable { groups, memtable: OrdMap::new(), size_bytes })
             }
         }
-        from.deserialize_map(Read)
+        deserializer.deserialize_map(TableVisitor)
     }
 }

@@ -17,10 +17,10 @@ use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::share_links::{LinkViewRequest, link_id};
+use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, link_id};
 
-use super::blobs::pieces;
-use super::error::Refusal;
+use super::blobs::stream_file;
+use super::error::ApiError;
 use super::{body_limits, server};
 use crate::services::Node;
 
@@ -29,73 +29,78 @@ const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("script.js");
 
 /// The `Authorization` scheme for share link tokens.
-const SCHEME: &str = "Image-Cloud-Link ";
+const AUTH_SCHEME: &str = "Image-Cloud-Link ";
 
 /// Allows only the page's own resources and the images that it decrypts, and forbids framing.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src blob: data:; base-uri 'none'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src blob: data:; base-uri 'none'; \
     form-action 'none'; frame-ancestors 'none'";
 
-const CONNECTIONS: u32 = 1024;
-const CONNECTION_TIME: Duration = Duration::from_secs(600);
+const MAX_CONNECTIONS: u32 = 1024;
+const CONNECTION_TTL: Duration = Duration::from_secs(600);
 
 /// Serves share links on `listener` until the returned server is stopped. Must be called inside an actor system.
-pub fn serve_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::Server> {
-    let shared = web::Data::from(node);
+pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::Server> {
+    let node_data = web::Data::from(node);
     let app = move || {
         let headers = DefaultHeaders::new()
-            .add((CONTENT_SECURITY_POLICY, POLICY))
+            .add((CONTENT_SECURITY_POLICY, CSP))
             .add((REFERRER_POLICY, "no-referrer"))
             .add((CACHE_CONTROL, "no-store"))
             .add(("x-robots-tag", "noindex"))
             .add(("x-content-type-options", "nosniff"));
         App::new()
-            .app_data(shared.clone())
+            .app_data(node_data.clone())
             .wrap(headers)
-            .route("/look", web::get().to(look))
-            .route("/kept/{hash}", web::get().to(file))
-            .route("/view", web::post().to(view))
-            .route("/style.css", web::get().to(async || text("text/css; charset=utf-8", STYLE)))
-            .route("/script.js", web::get().to(async || text("text/javascript; charset=utf-8", SCRIPT)))
+            .route("/look", web::get().to(get_status))
+            .route("/kept/{hash}", web::get().to(get_blob))
+            .route("/view", web::post().to(record_view))
+            .route("/style.css", web::get().to(async || static_response("text/css; charset=utf-8", STYLE)))
+            .route("/script.js", web::get().to(async || static_response("text/javascript; charset=utf-8", SCRIPT)))
             // Serve the page on all other paths: if a link's `#` was encoded as %23, its secret is in the path.
-            .default_service(web::get().to(async || text("text/html; charset=utf-8", PAGE)))
+            .default_service(web::get().to(async || static_response("text/html; charset=utf-8", PAGE)))
     };
-    let bounds = server::Bounds { threads: 1, connections: CONNECTIONS, connection_time: CONNECTION_TIME };
-    server::Server::start(listener, None, &bounds, app)
+    let limits = server::ServerLimits { threads: 1, connections: MAX_CONNECTIONS, connection_time: CONNECTION_TTL };
+    server::Server::start(listener, None, &limits, app)
 }
 
-fn text(form: &'static str, text: &'static str) -> HttpResponse {
-    HttpResponse::Ok().content_type(form).body(text)
+fn static_response(content_type: &'static str, static_response: &'static str) -> HttpResponse {
+    HttpResponse::Ok().content_type(content_type).body(static_response)
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
-async fn link(node: &Node, request: &HttpRequest) -> Result<UserId, Refusal> {
-    if let Some(over) = node.shared.until_failure_ends() {
-        over.await;
+async fn authenticate_link(node: &Node, request: &HttpRequest) -> Result<UserId, ApiError> {
+    if let Some(recovery) = node.shared.until_failure_ends() {
+        recovery.await;
     }
-    let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(SCHEME));
-    let token = shown.and_then(|token| BASE64_STANDARD.decode(token).ok()?.try_into().ok());
-    let token = token.ok_or_else(|| Refusal::new(ProblemCode::BadRequest, "the token of a link is expected"))?;
+    let credentials =
+        request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(AUTH_SCHEME));
+    let token = credentials.and_then(|token| BASE64_STANDARD.decode(token).ok()?.try_into().ok());
+    let token = token.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "the token of a link is expected"))?;
     Ok(link_id(&token))
 }
 
-async fn look(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, Refusal> {
-    let link = link(&node, &request).await?;
-    Ok(HttpResponse::Ok().json(node.rights.look_at_link(link).await?))
+async fn get_status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
+    let link = authenticate_link(&node, &request).await?;
+    Ok(HttpResponse::Ok().json(node.rights.link_status(link).await?))
 }
 
-async fn file(node: web::Data<Node>, request: HttpRequest, hash: web::Path<String>) -> Result<HttpResponse, Refusal> {
-    let link = link(&node, &request).await?;
-    let hash: FileHash = hash.parse().map_err(|why: String| Refusal::new(ProblemCode::BadRequest, why))?;
-    let (there, file, turn) = node.rights.file_of_link(link, hash).await?;
-    let body = SizedStream::new(file.bytes, pieces(there, node.into_inner(), turn));
+async fn get_blob(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    hash: web::Path<String>,
+) -> Result<HttpResponse, ApiError> {
+    let link = authenticate_link(&node, &request).await?;
+    let hash: FileHash = hash.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
+    let (file, blob, permit) = node.rights.open_link_blob(link, hash).await?;
+    let body = SizedStream::new(blob.bytes, stream_file(file, node.into_inner(), permit));
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
 }
 
-async fn view(
+async fn record_view(
     node: web::Data<Node>,
     request: HttpRequest,
-    asked: body_limits::Json<LinkViewRequest>,
-) -> Result<HttpResponse, Refusal> {
-    let link = link(&node, &request).await?;
-    Ok(HttpResponse::Ok().json(node.rights.view_by_link(link, asked.0).await?))
+    view_request: body_limits::Json<ShareLinkViewRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let link = authenticate_link(&node, &request).await?;
+    Ok(HttpResponse::Ok().json(node.rights.record_link_view(link, view_request.0).await?))
 }

@@ -5,39 +5,39 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use image_cloud_base::protocol::ledger::Write;
+use image_cloud_base::protocol::ledger::WriteCommand;
 use openraft::EntryPayload;
 
-use super::frame::{Checkpoint, Record, invalid};
+use super::frame::{Checkpoint, Record, invalid_data};
 use crate::raft::types::{Command, Entry, LogId, Payload};
 
 /// Capacity of the cache of recent entries.
-const CACHE_BYTES: usize = 1 << 20;
+const MAX_CACHE_BYTES: usize = 1 << 20;
 
 /// Estimated memory overhead per entry and per operation, excluding keys and values.
 const OVERHEAD_BYTES: usize = 256;
 
 /// The log's vote, commit and purge positions, and entry locations.
 #[derive(Debug, Default)]
-pub struct Contents {
+pub struct LogIndex {
     pub checkpoint: Checkpoint,
     entries: VecDeque<IndexedEntry>,
     /// Number of leading entries whose payloads are not cached.
-    on_disk_only: usize,
+    evicted_count: usize,
     cached_bytes: usize,
 }
 
 #[derive(Debug)]
 struct IndexedEntry {
     id: LogId,
-    location: Location,
+    location: RecordLocation,
     /// The cached payload and its size in memory. Boxed because most entries are not cached.
     payload: Option<Box<(Payload, usize)>>,
 }
 
 /// Location of an entry's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Location {
+pub enum RecordLocation {
     /// In a frame that has not been written yet: frame number and byte range.
     Frame(u64, Range<usize>),
     /// In a segment file: segment number and byte range.
@@ -46,21 +46,21 @@ pub enum Location {
 
 /// A cached payload, or the location to read it from.
 #[derive(Debug)]
-pub enum Found {
+pub enum PayloadLookup {
     InMemory(Payload),
     /// Segment number and byte range.
     OnDisk(u64, Range<usize>),
 }
 
-impl Contents {
+impl LogIndex {
     /// Creates an empty index from the checkpoint in a segment header.
-    pub fn begin(checkpoint: Checkpoint) -> Contents {
-        Contents { checkpoint, ..Contents::default() }
+    pub fn from_checkpoint(checkpoint: Checkpoint) -> LogIndex {
+        LogIndex { checkpoint, ..LogIndex::default() }
     }
 
     /// Returns the ID of the last entry, or of the last purged entry if the log is empty.
-    pub fn last(&self) -> Option<LogId> {
-        self.entries.back().map(|kept| kept.id).or(self.checkpoint.purged)
+    pub fn last_log_id(&self) -> Option<LogId> {
+        self.entries.back().map(|entry| entry.id).or(self.checkpoint.purged)
     }
 
     /// Replays a record during recovery. `offset` is the position of the record's frame in the segment.
@@ -72,17 +72,17 @@ impl Contents {
             Record::Vote(vote) => self.checkpoint.vote = Some(vote),
             Record::Committed(committed) => self.checkpoint.committed = Some(committed),
             Record::TruncateAfter(last) => self.truncate_after(last),
-            Record::Purge(upto) => self.purge(upto),
+            Record::Purge(up_to) => self.purge(up_to),
             Record::Entry(id, range) => {
-                if let Some(before) = self.entries.back().filter(|before| before.id.index() + 1 != id.index()) {
-                    return Err(invalid(format!(
+                if let Some(previous) = self.entries.back().filter(|previous| previous.id.index() + 1 != id.index()) {
+                    return Err(invalid_data(format!(
                         "entry {id} stands behind entry {}: there is a hole in the log",
-                        before.id
+                        previous.id
                     )));
                 }
-                let location = Location::Segment(segment, offset + range.start..offset + range.end);
+                let location = RecordLocation::Segment(segment, offset + range.start..offset + range.end);
                 self.entries.push_back(IndexedEntry { id, location, payload: None });
-                self.on_disk_only = self.entries.len();
+                self.evicted_count = self.entries.len();
             }
         }
         Ok(())
@@ -92,12 +92,13 @@ impl Contents {
     ///
     /// # Errors
     /// Returns `InvalidData` if there is a gap.
-    pub fn check_beginning(&self) -> io::Result<()> {
-        let begins = self.checkpoint.purged.map_or(0, |purged| purged.index() + 1);
-        match self.entries.front().filter(|first| first.id.index() != begins) {
-            Some(first) => {
-                Err(invalid(format!("the log begins with entry {}, those from {begins} on are missing", first.id)))
-            }
+    pub fn check_first_index(&self) -> io::Result<()> {
+        let expected_index = self.checkpoint.purged.map_or(0, |purged| purged.index() + 1);
+        match self.entries.front().filter(|first| first.id.index() != expected_index) {
+            Some(first) => Err(invalid_data(format!(
+                "the log begins with entry {}, those from {expected_index} on are missing",
+                first.id
+            ))),
             None => Ok(()),
         }
     }
@@ -105,18 +106,18 @@ impl Contents {
     /// Appends an entry, evicting the oldest cached payloads if the cache is over capacity.
     pub fn append(&mut self, entry: Entry, frame: u64, range: Range<usize>) {
         let Entry { log_id: id, payload } = entry;
-        let bytes = bytes_in_memory(&payload);
+        let bytes = estimate_memory_usage(&payload);
         self.cached_bytes += bytes;
         self.entries.push_back(IndexedEntry {
             id,
-            location: Location::Frame(frame, range),
+            location: RecordLocation::Frame(frame, range),
             payload: Some(Box::new((payload, bytes))),
         });
-        while self.cached_bytes > CACHE_BYTES {
-            match self.entries.get_mut(self.on_disk_only) {
-                Some(IndexedEntry { location: Location::Segment(..), payload, .. }) => {
+        while self.cached_bytes > MAX_CACHE_BYTES {
+            match self.entries.get_mut(self.evicted_count) {
+                Some(IndexedEntry { location: RecordLocation::Segment(..), payload, .. }) => {
                     self.cached_bytes -= payload.take().map_or(0, |cached| cached.1);
-                    self.on_disk_only += 1;
+                    self.evicted_count += 1;
                 }
                 _ => break,
             }
@@ -124,51 +125,51 @@ impl Contents {
     }
 
     /// Updates the locations of a frame's entries after the frame is written at `offset` in a segment.
-    pub fn frame_written(&mut self, frame: u64, segment: u64, offset: usize) {
-        for kept in self.entries.iter_mut().rev() {
-            match &kept.location {
-                Location::Frame(number, range) if *number == frame => {
-                    kept.location = Location::Segment(segment, offset + range.start..offset + range.end);
+    pub fn mark_frame_written(&mut self, frame: u64, segment: u64, offset: usize) {
+        for entry in self.entries.iter_mut().rev() {
+            match &entry.location {
+                RecordLocation::Frame(frame_number, range) if *frame_number == frame => {
+                    entry.location = RecordLocation::Segment(segment, offset + range.start..offset + range.end);
                 }
-                Location::Frame(..) => {}
-                Location::Segment(..) => break,
+                RecordLocation::Frame(..) => {}
+                RecordLocation::Segment(..) => break,
             }
         }
     }
 
     /// Removes all entries after the given one, or every entry if `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        while self.entries.back().is_some_and(|kept| last.is_none_or(|last| kept.id.index() > last.index())) {
-            let gone = self.entries.pop_back();
-            self.cached_bytes -= gone.map_or(0, |kept| kept.cached_bytes());
+        while self.entries.back().is_some_and(|entry| last.is_none_or(|last| entry.id.index() > last.index())) {
+            let removed = self.entries.pop_back();
+            self.cached_bytes -= removed.map_or(0, |entry| entry.cached_bytes());
         }
-        self.on_disk_only = self.on_disk_only.min(self.entries.len());
+        self.evicted_count = self.evicted_count.min(self.entries.len());
     }
 
-    /// Removes all entries up to and including `upto`, which a snapshot covers.
-    pub fn purge(&mut self, upto: LogId) {
-        while self.entries.front().is_some_and(|kept| kept.id.index() <= upto.index()) {
-            let gone = self.entries.pop_front();
-            self.cached_bytes -= gone.map_or(0, |kept| kept.cached_bytes());
-            self.on_disk_only = self.on_disk_only.saturating_sub(1);
+    /// Removes all entries up to and including `up_to`, which a snapshot covers.
+    pub fn purge(&mut self, up_to: LogId) {
+        while self.entries.front().is_some_and(|entry| entry.id.index() <= up_to.index()) {
+            let removed = self.entries.pop_front();
+            self.cached_bytes -= removed.map_or(0, |entry| entry.cached_bytes());
+            self.evicted_count = self.evicted_count.saturating_sub(1);
         }
-        self.checkpoint.purged = self.checkpoint.purged.max(Some(upto));
+        self.checkpoint.purged = self.checkpoint.purged.max(Some(up_to));
     }
 
     /// Returns the entries in `from..to` that fit in the byte limit. The first entry is returned regardless of its
     /// size.
-    pub fn entries(&self, from: u64, to: u64, mut bytes: usize) -> Vec<(LogId, Found)> {
-        let first = self.entries.front().map_or(0, |kept| kept.id.index());
-        let place = |index: u64| (index.saturating_sub(first).min(self.entries.len() as u64)) as usize;
-        let range = place(from)..place(to).max(place(from));
-        let fits = |(number, kept): &(usize, &IndexedEntry)| {
-            let (Location::Frame(_, place) | Location::Segment(_, place)) = &kept.location;
-            let is_first = *number == 0;
-            let fits = place.len() <= bytes;
-            bytes = bytes.saturating_sub(place.len());
+    pub fn entries(&self, from: u64, to: u64, mut remaining_bytes: usize) -> Vec<(LogId, PayloadLookup)> {
+        let first = self.entries.front().map_or(0, |entry| entry.id.index());
+        let position = |index: u64| (index.saturating_sub(first).min(self.entries.len() as u64)) as usize;
+        let range = position(from)..position(to).max(position(from));
+        let fits = |(i, entry): &(usize, &IndexedEntry)| {
+            let (RecordLocation::Frame(_, record_range) | RecordLocation::Segment(_, record_range)) = &entry.location;
+            let is_first = *i == 0;
+            let fits = record_range.len() <= remaining_bytes;
+            remaining_bytes = remaining_bytes.saturating_sub(record_range.len());
             is_first || fits
         };
-        self.entries.range(range).enumerate().take_while(fits).map(|(_, kept)| (kept.id, kept.found())).collect()
+        self.entries.range(range).enumerate().take_while(fits).map(|(_, entry)| (entry.id, entry.lookup())).collect()
     }
 }
 
@@ -177,18 +178,18 @@ impl IndexedEntry {
         self.payload.as_ref().map_or(0, |cached| cached.1)
     }
 
-    fn found(&self) -> Found {
+    fn lookup(&self) -> PayloadLookup {
         match (&self.payload, &self.location) {
-            (Some(cached), _) => Found::InMemory(cached.0.clone()),
-            (None, Location::Segment(segment, range) | Location::Frame(segment, range)) => {
-                Found::OnDisk(*segment, range.clone())
+            (Some(cached), _) => PayloadLookup::InMemory(cached.0.clone()),
+            (None, RecordLocation::Segment(segment, range) | RecordLocation::Frame(segment, range)) => {
+                PayloadLookup::OnDisk(*segment, range.clone())
             }
         }
     }
 }
 
-fn bytes_in_memory(payload: &Payload) -> usize {
+fn estimate_memory_usage(payload: &Payload) -> usize {
     let EntryPayload::Normal(Command::Ledger { writes, .. }) = payload else { return 4 * OVERHEAD_BYTES };
-    let bytes = |write: &Write| write.operations().len().max(1) * OVERHEAD_BYTES + write.size_bytes();
-    OVERHEAD_BYTES + writes.iter().map(bytes).sum::<usize>()
+    let write_size = |write: &WriteCommand| write.operations().len().max(1) * OVERHEAD_BYTES + write.size_bytes();
+    OVERHEAD_BYTES + writes.iter().map(write_size).sum::<usize>()
 }

@@ -33,7 +33,7 @@ mod segments;
 mod tests;
 mod writer;
 
-pub use reader::{LogFiles, read_files};
+pub use reader::{LogDump, read_files};
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -50,18 +50,18 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use self::frame::{Step, invalid};
-use self::index::Found;
-use self::writer::{Shared, State, Waiter};
-use crate::raft::stall_timer::WaitClock;
-use crate::raft::types::{Entry, LogId, Payload, Tokio, Types, Vote};
+use self::frame::{LogOp, invalid_data};
+use self::index::PayloadLookup;
+use self::writer::{LogWriter, SyncWaiter, WriterState};
+use crate::raft::stall_timer::StallTimer;
+use crate::raft::types::{Entry, LogId, Payload, Tokio, TypeConfig, Vote};
 
 /// Size of a segment file. A large final frame may exceed it. Purging deletes only whole segments.
 pub const SEGMENT_BYTES: usize = 8 << 20;
 
 /// Maximum total size of the entries in one replication message: eight maximum-size values. A larger entry is sent on
 /// its own.
-const MESSAGE_BYTES: usize = codec::LIMIT_BYTES - (1 << 19);
+const MAX_APPEND_BYTES: usize = codec::MAX_MESSAGE_BYTES - (1 << 19);
 
 /// A node's Raft log. Clones share the same log.
 #[derive(Clone)]
@@ -69,8 +69,8 @@ pub struct LogStore(Arc<OpenLog>);
 
 /// An open log, which is closed when the last handle is dropped.
 struct OpenLog {
-    shared: Arc<Shared>,
-    begun: VoteMarker,
+    shared: Arc<LogWriter>,
+    vote_marker: VoteMarker,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -116,79 +116,82 @@ impl LogStore {
     /// # Errors
     /// Returns `InvalidData` if the log is corrupt elsewhere, or if it has no vote although the marker file exists.
     /// Also returns any underlying I/O error.
-    pub fn open(directory: &Path, begun: &Path, segment_bytes: usize) -> io::Result<LogStore> {
-        let marked = begun.try_exists()?;
-        let segments::Recovered { mut segments, contents } = segments::recover(directory, marked)?;
-        if marked && contents.checkpoint.vote.is_none() {
-            return Err(invalid(format!("it is empty, but {} says that this node has voted", begun.display())));
+    pub fn open(directory: &Path, marker_path: &Path, segment_bytes: usize) -> io::Result<LogStore> {
+        let has_voted = marker_path.try_exists()?;
+        let segments::RecoveredLog { mut segments, contents } = segments::recover(directory, has_voted)?;
+        if has_voted && contents.checkpoint.vote.is_none() {
+            return Err(invalid_data(format!(
+                "it is empty, but {} says that this node has voted",
+                marker_path.display()
+            )));
         }
         if segments.is_empty() {
             segments.push(segments::create(directory, 1, segment_bytes, &contents.checkpoint)?);
         }
-        let shared = Arc::new(Shared::new(directory.to_owned(), segment_bytes, contents, segments));
-        let writing = shared.clone();
-        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || writing.run())?;
-        let begun = VoteMarker { path: begun.to_owned(), marked: Mutex::new(marked) };
-        Ok(LogStore(Arc::new(OpenLog { shared, begun, writer: Some(writer) })))
+        let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
+        let writer_shared = shared.clone();
+        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || writer_shared.run())?;
+        let vote_marker = VoteMarker { path: marker_path.to_owned(), marked: Mutex::new(has_voted) };
+        Ok(LogStore(Arc::new(OpenLog { shared, vote_marker, writer: Some(writer) })))
     }
 
     /// Returns the timer that tracks how long the current fsync has been running.
-    pub fn syncs(&self) -> Arc<WaitClock> {
-        self.0.shared.clock.clone()
+    pub fn sync_timer(&self) -> Arc<StallTimer> {
+        self.0.shared.sync_timer.clone()
     }
 
     /// Returns a weak handle for reading entries and disk usage.
-    pub(crate) fn disk(&self) -> LogDisk {
-        LogDisk(Arc::downgrade(&self.0))
+    pub(crate) fn downgrade(&self) -> WeakLogStore {
+        WeakLogStore(Arc::downgrade(&self.0))
     }
 
-    fn read_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+    fn read_state<T>(&self, read: impl FnOnce(&WriterState) -> T) -> T {
         read(&self.0.shared.state())
     }
 
     /// Applies one operation and waits until it is durable.
-    async fn put_and_sync(&self, step: Step) -> io::Result<()> {
+    async fn append_and_sync(&self, op: LogOp) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         {
             let mut state = self.0.shared.state();
-            state.put(step)?;
-            self.0.shared.sync(state, Waiter::Caller(sender));
+            state.put(op)?;
+            self.0.shared.sync(state, SyncWaiter::Caller(sender));
         }
         synced.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer has ended")))
     }
 }
 
 /// A handle for reading entries and disk usage that does not keep the log open.
-pub(crate) struct LogDisk(Weak<OpenLog>);
+pub(crate) struct WeakLogStore(Weak<OpenLog>);
 
-impl LogDisk {
+impl WeakLogStore {
     /// Returns the size of the log, or `None` if it is closed.
-    pub fn bytes(&self) -> Option<LogBytes> {
-        let open = self.0.upgrade()?;
-        let state = open.shared.state();
-        let held = state.segments.iter().map(|segment| segment.end as u64).sum();
-        Some(LogBytes { held, written: state.written })
+    pub fn size(&self) -> Option<LogSize> {
+        let log = self.0.upgrade()?;
+        let state = log.shared.state();
+        let on_disk = state.segments.iter().map(|segment| segment.end as u64).sum();
+        Some(LogSize { on_disk, total_written: state.written })
     }
 
     /// Reads the entries in `range`, which should be short. Returns no entries if the log is closed.
     pub async fn entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         match self.0.upgrade() {
-            Some(open) => LogStore(open).read(range, usize::MAX).await,
+            Some(log) => LogStore(log).read(range, usize::MAX).await,
             None => Ok(Vec::new()),
         }
     }
 
-    /// Returns the highest index to purge so that the remaining log takes at most `keep` bytes. Only whole segments are
+    /// Returns the highest index to purge so that the remaining log takes at most `keep_bytes` bytes. Only whole segments are
     /// deleted, so this is the last entry of a closed segment. The result never exceeds `max_index`.
-    pub fn dispensable(&self, keep: u64, last: u64) -> Option<u64> {
-        let open = self.0.upgrade()?;
-        let state = open.shared.state();
-        let (open_one, closed) = state.segments.split_last()?;
-        let mut bytes = open_one.end as u64;
+    pub fn last_purgeable_index(&self, keep_bytes: u64, max_index: u64) -> Option<u64> {
+        let log = self.0.upgrade()?;
+        let state = log.shared.state();
+        let (active, closed) = state.segments.split_last()?;
+        let mut bytes = active.end as u64;
         for segment in closed.iter().rev() {
             bytes += segment.end as u64;
-            if bytes > keep && segment.ends_at.is_some_and(|index| index <= last) {
-                return segment.ends_at;
+            if bytes > keep_bytes && segment.last_index.is_some_and(|index| index <= max_index) {
+                return segment.last_index;
             }
         }
         None
@@ -197,15 +200,15 @@ impl LogDisk {
 
 /// Log size in bytes, excluding the zero padding of the last segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LogBytes {
+pub(crate) struct LogSize {
     /// Bytes currently on disk.
-    pub held: u64,
+    pub on_disk: u64,
     /// Size when the log was opened plus all bytes written since, including deleted ones.
-    pub written: u64,
+    pub total_written: u64,
 }
 
 /// Converts arbitrary index bounds into a half-open range.
-fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let from = match range.start_bound() {
         Bound::Included(&index) => index,
         Bound::Excluded(&index) => index + 1,
@@ -220,32 +223,34 @@ fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
 }
 
 /// Where the payload of an entry is read from.
-enum Source {
+enum PayloadSource {
     Memory(Payload),
     Disk(Arc<File>, Range<usize>),
 }
 
 impl LogStore {
     /// Reads the entries in a range up to a byte limit. The first entry is returned regardless of its size.
-    async fn read(&self, Range { start, end }: Range<u64>, bytes: usize) -> io::Result<Vec<Entry>> {
-        let found = self.read_state(|state| {
-            let file_of = |ordinal: u64| {
-                let segment = state.segments.iter().rev().find(|segment| segment.ordinal == ordinal);
+    async fn read(&self, Range { start, end }: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let sources = self.read_state(|state| {
+            let segment_file = |segment_number: u64| {
+                let segment = state.segments.iter().rev().find(|segment| segment.number == segment_number);
                 segment
                     .map(|segment| segment.file.clone())
-                    .ok_or_else(|| invalid(format!("there is no segment {ordinal}")))
+                    .ok_or_else(|| invalid_data(format!("there is no segment {segment_number}")))
             };
-            let source = |found| match found {
-                Found::InMemory(payload) => Ok(Source::Memory(payload)),
-                Found::OnDisk(ordinal, range) => file_of(ordinal).map(|file| Source::Disk(file, range)),
+            let to_source = |lookup| match lookup {
+                PayloadLookup::InMemory(payload) => Ok(PayloadSource::Memory(payload)),
+                PayloadLookup::OnDisk(segment_number, range) => {
+                    segment_file(segment_number).map(|file| PayloadSource::Disk(file, range))
+                }
             };
-            let entries = state.contents.entries(start, end, bytes).into_iter();
-            entries.map(|(id, found)| source(found).map(|source| (id, source))).collect::<io::Result<Vec<_>>>()
+            let entries = state.contents.entries(start, end, max_bytes).into_iter();
+            entries.map(|(id, lookup)| to_source(lookup).map(|source| (id, source))).collect::<io::Result<Vec<_>>>()
         })?;
-        let read = |(log_id, source)| {
+        let load_entry = |(log_id, source)| {
             let payload = match source {
-                Source::Memory(payload) => payload,
-                Source::Disk(file, range) => {
+                PayloadSource::Memory(payload) => payload,
+                PayloadSource::Disk(file, range) => {
                     let mut record = vec![0; range.len()];
                     file.read_exact_at(&mut record, range.start as u64)?;
                     frame::read_entry(&record, &log_id)?
@@ -253,27 +258,27 @@ impl LogStore {
             };
             Ok(Entry { log_id, payload })
         };
-        let is_in_memory = found.iter().all(|(_, source)| matches!(source, Source::Memory(_)));
-        let read_all = move || found.into_iter().map(read).collect();
+        let is_in_memory = sources.iter().all(|(_, source)| matches!(source, PayloadSource::Memory(_)));
+        let load_all = move || sources.into_iter().map(load_entry).collect();
         if is_in_memory {
-            return read_all();
+            return load_all();
         }
         // A slow disk read on this thread could leave the node unresponsive for too long.
-        tokio::task::spawn_blocking(read_all).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(load_all).await.map_err(io::Error::other)?
     }
 }
 
-impl RaftLogReader<Types<Tokio>> for LogStore {
+impl RaftLogReader<TypeConfig<Tokio>> for LogStore {
     async fn try_get_log_entries<B>(&mut self, range: B) -> Result<Vec<Entry>, io::Error>
     where
         B: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.read(bounds(&range), usize::MAX).await
+        self.read(to_range(&range), usize::MAX).await
     }
 
     /// Reads as many entries as fit in one replication message.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start..end, MESSAGE_BYTES).await
+        self.read(start..end, MAX_APPEND_BYTES).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -281,13 +286,13 @@ impl RaftLogReader<Types<Tokio>> for LogStore {
     }
 }
 
-impl RaftLogStorage<Types<Tokio>> for LogStore {
+impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     type LogReader = LogStore;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types<Tokio>>, io::Error> {
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig<Tokio>>, io::Error> {
         Ok(self.read_state(|state| LogState {
             last_purged_log_id: state.contents.checkpoint.purged,
-            last_log_id: state.contents.last(),
+            last_log_id: state.contents.last_log_id(),
         }))
     }
 
@@ -296,16 +301,16 @@ impl RaftLogStorage<Types<Tokio>> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.put_and_sync(Step::Vote(*vote)).await?;
-        self.0.begun.mark()
+        self.append_and_sync(LogOp::Vote(*vote)).await?;
+        self.0.vote_marker.mark()
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut state = self.0.shared.state();
         // The commit position only speeds up restarts. Clamp it to the last entry and never move it backward.
-        match committed.min(state.contents.last()) {
+        match committed.min(state.contents.last_log_id()) {
             // Piggybacks on the next sync.
-            Some(known) if Some(known) > state.contents.checkpoint.committed => state.put(Step::Committed(known)),
+            Some(log_id) if Some(log_id) > state.contents.checkpoint.committed => state.put(LogOp::Committed(log_id)),
             _ => Ok(()),
         }
     }
@@ -314,33 +319,33 @@ impl RaftLogStorage<Types<Tokio>> for LogStore {
         Ok(self.read_state(|state| state.contents.checkpoint.committed))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types<Tokio>>) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig<Tokio>>) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut state = self.0.shared.state();
         for entry in entries {
-            state.put(Step::Entry(entry))?;
+            state.put(LogOp::Entry(entry))?;
         }
-        self.0.shared.sync(state, Waiter::Entries(callback));
+        self.0.shared.sync(state, SyncWaiter::Entries(callback));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        if self.read_state(|state| state.contents.last()) <= last {
+        if self.read_state(|state| state.contents.last_log_id()) <= last {
             return Ok(());
         }
         // Log writes are ordered, but this still needs a sync: the next write may be a snapshot, which is a separate
         // file. If the snapshot survived a crash and the truncation did not, the log would contradict the snapshot and
         // the node could not restart.
-        self.put_and_sync(Step::TruncateAfter(last)).await
+        self.append_and_sync(LogOp::TruncateAfter(last)).await
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+    async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
         let mut state = self.0.shared.state();
-        state.put(Step::Purge(upto))?;
-        self.0.shared.sync(state, Waiter::Purge(upto));
+        state.put(LogOp::Purge(up_to))?;
+        self.0.shared.sync(state, SyncWaiter::Purge(up_to));
         Ok(())
     }
 }

@@ -10,32 +10,32 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::frame::{self, Checkpoint, FRAME_BYTES, FrameKey, HEAD_BYTES, invalid};
-use super::index::Contents;
+use super::frame::{self, Checkpoint, FRAME_HEADER_BYTES, FrameKey, SEGMENT_HEADER_BYTES, invalid_data};
+use super::index::LogIndex;
 
 /// Number of zero bytes written ahead of the frames. Small enough that syncing them is fast.
-const BLANK_BYTES: usize = 128 << 10;
+const PREALLOC_BYTES: usize = 128 << 10;
 
 /// A log segment file.
 #[derive(Clone, Debug)]
 pub struct Segment {
-    pub ordinal: u64,
+    pub number: u64,
     pub file: Arc<File>,
-    pub seal: FrameKey,
+    pub key: FrameKey,
     /// Offset at which the next frame is written.
     pub end: usize,
     /// Offset up to which disk blocks are known to be allocated.
     pub allocated: usize,
     /// Index of the log's last entry when this segment filled up. `None` if the segment is still active or the log was
     /// empty at that point.
-    pub ends_at: Option<u64>,
+    pub last_index: Option<u64>,
 }
 
 /// The segments and index reconstructed from disk.
-pub struct Recovered {
+pub struct RecoveredLog {
     /// Sorted by segment number. May be empty.
     pub segments: Vec<Segment>,
-    pub contents: Contents,
+    pub contents: LogIndex,
 }
 
 /// Reads the segments in `directory`, truncates any torn write and syncs the rest. The sync is needed because this
@@ -44,27 +44,31 @@ pub struct Recovered {
 ///
 /// # Errors
 /// Returns `InvalidData` without modifying any file if the log is corrupt, or any underlying I/O error.
-pub fn recover(directory: &Path, has_voted: bool) -> io::Result<Recovered> {
-    let mut files = segment_files(directory)?;
+pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
+    let mut files = list_segments(directory)?;
     let unfinished = match files.last() {
         // Once a vote was stored, a bad header in the only segment is corruption and not an interrupted creation.
-        Some((ordinal, path)) if (files.len() > 1 || !has_voted) && is_unfinished(*ordinal, path)? => files.pop(),
+        Some((segment_number, path)) if (files.len() > 1 || !has_voted) && is_unfinished(*segment_number, path)? => {
+            files.pop()
+        }
         _ => None,
     };
-    let mut recovered = Recovered { segments: Vec::new(), contents: Contents::default() };
-    let mut torn = None;
-    for (place, (ordinal, path)) in files.iter().enumerate() {
+    let mut recovered = RecoveredLog { segments: Vec::new(), contents: LogIndex::default() };
+    let mut torn_bytes = None;
+    for (i, (segment_number, path)) in files.iter().enumerate() {
         // Only the last segment can end in a torn frame, because a segment is created after its predecessor is synced.
-        let is_last = place + 1 == files.len() && unfinished.is_none();
-        torn = recovered.read(*ordinal, path, is_last, |path| OpenOptions::new().read(true).write(true).open(path))?;
+        let is_last = i + 1 == files.len() && unfinished.is_none();
+        torn_bytes = recovered.read_segment(*segment_number, path, is_last, |path| {
+            OpenOptions::new().read(true).write(true).open(path)
+        })?;
     }
-    recovered.contents.check_beginning()?;
+    recovered.contents.check_first_index()?;
     if let Some((_, path)) = &unfinished {
         log::warn!("{}: deleting a segment that a crash has left half made", path.display());
         fs::remove_file(path)?;
     }
     if let (Some((_, path)), Some(last)) = (files.last(), recovered.segments.last()) {
-        if let Some(bytes) = torn {
+        if let Some(bytes) = torn_bytes {
             log::warn!("{}: cutting off {bytes} bytes that a crash has left half written", path.display());
             let length = last.file.metadata()?.len();
             last.file.set_len(last.end as u64)?;
@@ -80,48 +84,49 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<Recovered> {
     Ok(recovered)
 }
 
-impl Recovered {
+impl RecoveredLog {
     /// Reads the next segment. Returns the size of the torn frame after the last intact one, or `None` if only zeros
     /// follow.
-    fn read(
+    fn read_segment(
         &mut self,
-        ordinal: u64,
+        segment_number: u64,
         path: &Path,
         is_last: bool,
         open: fn(&Path) -> io::Result<File>,
     ) -> io::Result<Option<usize>> {
-        let damaged = |what: String| invalid(format!("{}: {what}", path.display()));
+        let corrupt = |reason: String| invalid_data(format!("{}: {reason}", path.display()));
         let bytes = fs::read(path)?;
-        let (seal, _, checkpoint) = FrameKey::read_head(&bytes)
-            .filter(|(_, found, _)| *found == ordinal)
-            .ok_or_else(|| damaged("its head is damaged, or another file's".to_owned()))?;
+        let (key, _, checkpoint) = FrameKey::decode_header(&bytes)
+            .filter(|(_, actual, _)| *actual == segment_number)
+            .ok_or_else(|| corrupt("its head is damaged, or another file's".to_owned()))?;
         match self.segments.last_mut() {
-            Some(before) if before.ordinal + 1 != ordinal => {
-                return Err(damaged(format!("the segment before it, number {}, is missing", ordinal - 1)));
+            Some(previous) if previous.number + 1 != segment_number => {
+                return Err(corrupt(format!("the segment before it, number {}, is missing", segment_number - 1)));
             }
-            Some(before) => before.ends_at = self.contents.last().map(|id| id.index()),
-            None => self.contents = Contents::begin(checkpoint),
+            Some(previous) => previous.last_index = self.contents.last_log_id().map(|id| id.index()),
+            None => self.contents = LogIndex::from_checkpoint(checkpoint),
         }
-        let mut end = HEAD_BYTES;
-        while let Some(body) = seal.frame(&bytes, end) {
-            let records = frame::records(body).map_err(|error| damaged(format!("the frame at byte {end}: {error}")))?;
+        let mut end = SEGMENT_HEADER_BYTES;
+        while let Some(body) = key.read_frame(&bytes, end) {
+            let records =
+                frame::decode_records(body).map_err(|error| corrupt(format!("the frame at byte {end}: {error}")))?;
             for record in records {
-                self.contents.replay(record, ordinal, end).map_err(|error| damaged(error.to_string()))?;
+                self.contents.replay(record, segment_number, end).map_err(|error| corrupt(error.to_string()))?;
             }
-            end += FRAME_BYTES + body.len();
+            end += FRAME_HEADER_BYTES + body.len();
         }
-        let torn = length_without_trailing_zeros(&bytes[end..]);
-        if torn.is_some() {
-            if let Some(next) = seal.frame_behind(&bytes, end + 1) {
-                return Err(damaged(format!("the frame at byte {end} is damaged; another one begins at byte {next}")));
+        let torn_bytes = length_without_trailing_zeros(&bytes[end..]);
+        if torn_bytes.is_some() {
+            if let Some(next) = key.find_next_frame(&bytes, end + 1) {
+                return Err(corrupt(format!("the frame at byte {end} is damaged; another one begins at byte {next}")));
             }
             if !is_last {
-                return Err(damaged(format!("the frame at byte {end} is damaged, and there is a later segment")));
+                return Err(corrupt(format!("the frame at byte {end} is damaged, and there is a later segment")));
             }
         }
         let file = Arc::new(open(path)?);
-        self.segments.push(Segment { ordinal, file, seal, end, allocated: end, ends_at: None });
-        Ok(torn)
+        self.segments.push(Segment { number: segment_number, file, key, end, allocated: end, last_index: None });
+        Ok(torn_bytes)
     }
 }
 
@@ -130,42 +135,55 @@ impl Recovered {
 ///
 /// # Errors
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
-pub fn read(directory: &Path) -> io::Result<Recovered> {
-    let mut files = segment_files(directory)?;
-    if let Some((ordinal, path)) = files.last()
+pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
+    let mut files = list_segments(directory)?;
+    if let Some((segment_number, path)) = files.last()
         && files.len() > 1
-        && is_unfinished(*ordinal, path)?
+        && is_unfinished(*segment_number, path)?
     {
         files.pop();
     }
-    let mut read = Recovered { segments: Vec::new(), contents: Contents::default() };
-    for (place, (ordinal, path)) in files.iter().enumerate() {
-        read.read(*ordinal, path, place + 1 == files.len(), |path| File::open(path))?;
+    let mut recovered = RecoveredLog { segments: Vec::new(), contents: LogIndex::default() };
+    for (i, (segment_number, path)) in files.iter().enumerate() {
+        recovered.read_segment(*segment_number, path, i + 1 == files.len(), |path| File::open(path))?;
     }
-    read.contents.check_beginning()?;
-    Ok(read)
+    recovered.contents.check_first_index()?;
+    Ok(recovered)
 }
 
 /// Returns whether a crash interrupted the file's creation, leaving an invalid header followed only by zeros.
-fn is_unfinished(ordinal: u64, path: &Path) -> io::Result<bool> {
+fn is_unfinished(segment_number: u64, path: &Path) -> io::Result<bool> {
     let bytes = fs::read(path)?;
-    let has_head = FrameKey::read_head(&bytes).is_some_and(|(_, found, _)| found == ordinal);
-    Ok(!has_head && bytes.iter().skip(HEAD_BYTES).all(|byte| *byte == 0))
+    let has_head = FrameKey::decode_header(&bytes).is_some_and(|(_, actual, _)| actual == segment_number);
+    Ok(!has_head && bytes.iter().skip(SEGMENT_HEADER_BYTES).all(|byte| *byte == 0))
 }
 
 /// Creates a segment file of the given length, writes its header, and syncs the file and the directory.
-pub fn create(directory: &Path, ordinal: u64, bytes: usize, checkpoint: &Checkpoint) -> io::Result<Segment> {
+pub fn create(
+    directory: &Path,
+    segment_number: u64,
+    segment_bytes: usize,
+    checkpoint: &Checkpoint,
+) -> io::Result<Segment> {
     let mut key = [0; 32];
     aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("the system gives no random bytes"))?;
-    let seal = FrameKey::new(key);
-    let head = seal.head(ordinal, checkpoint)?;
-    let file = OpenOptions::new().read(true).write(true).create_new(true).open(path_of(directory, ordinal))?;
+    let frame_key = FrameKey::new(key);
+    let head = frame_key.encode_header(segment_number, checkpoint)?;
+    let file =
+        OpenOptions::new().read(true).write(true).create_new(true).open(segment_path(directory, segment_number))?;
     // Set the full length up front so that later syncs do not have to update the file size.
-    file.set_len(bytes as u64)?;
+    file.set_len(segment_bytes as u64)?;
     file.write_all_at(&head, 0)?;
     file.sync_all()?;
     File::open(directory)?.sync_all()?;
-    Ok(Segment { ordinal, file: Arc::new(file), seal, end: HEAD_BYTES, allocated: HEAD_BYTES, ends_at: None })
+    Ok(Segment {
+        number: segment_number,
+        file: Arc::new(file),
+        key: frame_key,
+        end: SEGMENT_HEADER_BYTES,
+        allocated: SEGMENT_HEADER_BYTES,
+        last_index: None,
+    })
 }
 
 impl Segment {
@@ -173,15 +191,15 @@ impl Segment {
     ///
     /// A sync that allocates blocks also writes file metadata and takes nearly twice as long. So when a frame needs new
     /// blocks, zeros are written after it (within the segment size) to preallocate blocks for later frames. This is
-    /// skipped for frames of `BLANK_BYTES` or more, since frames of that size need new blocks anyway.
-    pub fn write(&mut self, frame: &[u8], bytes: usize) -> io::Result<()> {
+    /// skipped for frames of `PREALLOC_BYTES` or more, since frames of that size need new blocks anyway.
+    pub fn write(&mut self, frame: &[u8], segment_bytes: usize) -> io::Result<()> {
         self.file.write_all_at(frame, self.end as u64)?;
         let end = self.end + frame.len();
         if end > self.allocated {
-            let ahead = if frame.len() < BLANK_BYTES { BLANK_BYTES } else { 0 };
-            let blank = vec![0; ahead.min(bytes.saturating_sub(end))];
-            self.file.write_all_at(&blank, end as u64)?;
-            self.allocated = end + blank.len();
+            let prealloc_bytes = if frame.len() < PREALLOC_BYTES { PREALLOC_BYTES } else { 0 };
+            let zeros = vec![0; prealloc_bytes.min(segment_bytes.saturating_sub(end))];
+            self.file.write_all_at(&zeros, end as u64)?;
+            self.allocated = end + zeros.len();
         }
         Ok(())
     }
@@ -190,22 +208,22 @@ impl Segment {
 /// Deletes segments and syncs the directory, so that the deletion survives a power loss.
 pub fn delete(directory: &Path, segments: &[Segment]) -> io::Result<()> {
     for segment in segments {
-        fs::remove_file(path_of(directory, segment.ordinal))?;
+        fs::remove_file(segment_path(directory, segment.number))?;
     }
     if segments.is_empty() { Ok(()) } else { File::open(directory)?.sync_all() }
 }
 
-fn path_of(directory: &Path, ordinal: u64) -> PathBuf {
-    directory.join(format!("{ordinal:020}.wal"))
+fn segment_path(directory: &Path, segment_number: u64) -> PathBuf {
+    directory.join(format!("{segment_number:020}.wal"))
 }
 
 /// Returns the number and path of each segment file, in order.
-fn segment_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+fn list_segments(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for file in fs::read_dir(directory)? {
         let path = file?.path();
-        let ordinal = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal")?.parse().ok());
-        files.extend(ordinal.map(|ordinal| (ordinal, path)));
+        let segment_number = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal")?.parse().ok());
+        files.extend(segment_number.map(|segment_number| (segment_number, path)));
     }
     files.sort();
     Ok(files)

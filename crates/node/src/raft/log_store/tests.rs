@@ -5,16 +5,16 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::ledger::{KvOperation, Stamp, Write};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::user::UnixMillis;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
-use super::frame::{self, Checkpoint, FRAME_BYTES, FrameKey, HEAD_BYTES, Record, Step};
+use super::frame::{self, Checkpoint, FRAME_HEADER_BYTES, FrameKey, LogOp, Record, SEGMENT_HEADER_BYTES};
 use super::{LogStore, SEGMENT_BYTES};
 use crate::raft::types::{Command, Entry, LogId, Payload, Vote};
 
 /// Small enough that a few entries span several segments.
-const SMALL: usize = 8 << 10;
+const SMALL_SEGMENT_BYTES: usize = 8 << 10;
 
 fn vote(term: u64) -> Vote {
     Vote::new(term, MemberId { node: NodeId(2), incarnation: Incarnation(2) })
@@ -28,10 +28,10 @@ fn entry(term: u64, index: u64) -> Entry {
     Entry { log_id: log_id(term, index), payload: Payload::Blank }
 }
 
-fn put(term: u64, index: u64, value: impl Into<Bytes>) -> Entry {
-    let put = KvOperation::Put { key: Bytes::from(index.to_string()), value: value.into(), expires_in_ms: None };
-    let write = Write::kv(RequestId(u128::from(index).to_be_bytes()), vec![put]);
-    let command = Command::Ledger { stamp: Stamp(term), date: Date(term), writes: [write].into() };
+fn put_entry(term: u64, index: u64, value: impl Into<Bytes>) -> Entry {
+    let operation = KvOperation::Put { key: Bytes::from(index.to_string()), value: value.into(), expires_in_ms: None };
+    let write = WriteCommand::kv(RequestId(u128::from(index).to_be_bytes()), vec![operation]);
+    let command = Command::Ledger { stamp: LedgerTime(term), date: UnixMillis(term), writes: [write].into() };
     Entry { log_id: log_id(term, index), payload: Payload::Normal(command) }
 }
 
@@ -43,21 +43,22 @@ fn open(directory: &Path) -> io::Result<LogStore> {
     open_with(directory, SEGMENT_BYTES)
 }
 
-async fn ids(log: &mut LogStore) -> Vec<LogId> {
+async fn log_ids(log: &mut LogStore) -> Vec<LogId> {
     log.try_get_log_entries(..).await.unwrap().into_iter().map(|entry| entry.log_id).collect()
 }
 
-fn files(directory: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
-    let mut files: Vec<PathBuf> = files.filter(|path| path.extension().is_some_and(|end| end == "wal")).collect();
-    files.sort();
-    files
+fn segment_paths(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
+    let mut paths: Vec<PathBuf> =
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "wal")).collect();
+    paths.sort();
+    paths
 }
 
 /// Returns the used portion of the log's only segment.
-fn written(log: &LogStore, directory: &Path) -> Vec<u8> {
-    let mut bytes = fs::read(&files(directory)[0]).unwrap();
-    bytes.truncate(log.disk().bytes().unwrap().held as usize);
+fn written_bytes(log: &LogStore, directory: &Path) -> Vec<u8> {
+    let mut bytes = fs::read(&segment_paths(directory)[0]).unwrap();
+    bytes.truncate(log.downgrade().size().unwrap().on_disk as usize);
     bytes
 }
 
@@ -70,167 +71,170 @@ fn directory_with(bytes: &[u8]) -> tempfile::TempDir {
 
 /// After a crash, unsynced data may be missing, or zeroed if the file was already at full length.
 #[tokio::test]
-async fn only_the_torn_frame_at_the_end_is_cut_off_after_a_crash() {
-    let open = |directory: &Path| open_with(directory, SMALL);
+async fn recovery_truncates_only_torn_last_frame() {
+    let open = |directory: &Path| open_with(directory, SMALL_SEGMENT_BYTES);
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     log.save_vote(&vote(3)).await.unwrap();
     log.blocking_append([entry(1, 0), entry(2, 1)]).await.unwrap();
-    let synced = written(&log, directory.path()).len();
+    let synced_len = written_bytes(&log, directory.path()).len();
     log.blocking_append([entry(3, 2)]).await.unwrap();
-    let whole = written(&log, directory.path());
+    let intact = written_bytes(&log, directory.path());
     // A frame missing only trailing zeros is still intact, because the rest of the file is zeroed.
-    let end = whole.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    let end = intact.iter().rposition(|byte| *byte != 0).unwrap() + 1;
 
-    for length in synced..end {
-        let cut = whole[..length].to_vec();
-        let mut blank = cut.clone();
-        blank.resize(SMALL, 0);
+    for length in synced_len..end {
+        let truncated = intact[..length].to_vec();
+        let mut zeroed = truncated.clone();
+        zeroed.resize(SMALL_SEGMENT_BYTES, 0);
         // The end of the frame reached the disk, but the start did not.
-        let mut hole = whole.clone();
-        hole[synced..length.max(synced + 8)].fill(0);
-        for bytes in [cut, blank, hole] {
+        let mut with_hole = intact.clone();
+        with_hole[synced_len..length.max(synced_len + 8)].fill(0);
+        for bytes in [truncated, zeroed, with_hole] {
             let crashed = directory_with(&bytes);
             let mut log = open(crashed.path()).unwrap_or_else(|error| panic!("{length}: {error}"));
             assert_eq!(log.read_vote().await.unwrap(), Some(vote(3)), "{length}");
-            assert_eq!(ids(&mut log).await, [log_id(1, 0), log_id(2, 1)], "{length}");
+            assert_eq!(log_ids(&mut log).await, [log_id(1, 0), log_id(2, 1)], "{length}");
             // New entries overwrite the torn frame.
             log.blocking_append([entry(4, 2)]).await.unwrap();
             drop(log);
             let mut log = open(crashed.path()).unwrap();
-            assert_eq!(ids(&mut log).await, [log_id(1, 0), log_id(2, 1), log_id(4, 2)]);
+            assert_eq!(log_ids(&mut log).await, [log_id(1, 0), log_id(2, 1), log_id(4, 2)]);
         }
     }
 }
 
 /// A client may store a copy of a valid frame as a value. It fails validation because its offset differs.
 #[tokio::test]
-async fn a_torn_entry_that_holds_whole_frames_is_cut_off() {
+async fn torn_entry_containing_valid_frames_is_truncated() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     log.blocking_append([entry(1, 0), entry(1, 1)]).await.unwrap();
-    let frames = written(&log, directory.path());
-    log.blocking_append([put(1, 2, frames.clone())]).await.unwrap();
-    let whole = written(&log, directory.path());
-    assert!(whole.len() > 2 * frames.len());
+    let frames = written_bytes(&log, directory.path());
+    log.blocking_append([put_entry(1, 2, frames.clone())]).await.unwrap();
+    let intact = written_bytes(&log, directory.path());
+    assert!(intact.len() > 2 * frames.len());
 
-    for length in frames.len()..whole.len() {
-        let crashed = directory_with(&whole[..length]);
+    for length in frames.len()..intact.len() {
+        let crashed = directory_with(&intact[..length]);
         let mut log = open(crashed.path()).unwrap_or_else(|error| panic!("cut at {length}: {error}"));
-        assert_eq!(ids(&mut log).await, [log_id(1, 0), log_id(1, 1)], "cut at {length}");
+        assert_eq!(log_ids(&mut log).await, [log_id(1, 0), log_id(1, 1)], "cut at {length}");
     }
 }
 
 #[tokio::test]
-async fn damage_before_the_tail_is_refused_and_left_alone() {
+async fn corruption_before_tail_is_rejected_without_modifying_files() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
-    let mut last = 0;
+    let mut last_frame_offset = 0;
     for index in 0..20 {
-        last = written(&log, directory.path()).len();
+        last_frame_offset = written_bytes(&log, directory.path()).len();
         log.blocking_append([entry(1, index)]).await.unwrap();
     }
-    let whole = written(&log, directory.path());
-    for at in 0..last {
-        let mut bytes = whole.clone();
-        bytes[at] ^= 0x55;
-        let damaged = directory_with(&bytes);
-        let error = open(damaged.path()).err().unwrap_or_else(|| panic!("byte {at} is damaged, and nobody saw it"));
+    let intact = written_bytes(&log, directory.path());
+    for offset in 0..last_frame_offset {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 0x55;
+        let corrupt = directory_with(&bytes);
+        let error = open(corrupt.path()).err().unwrap_or_else(|| panic!("byte {offset} is damaged, and nobody saw it"));
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
-        assert_eq!(fs::read(&files(damaged.path())[0]).unwrap(), bytes, "byte {at}");
+        assert_eq!(fs::read(&segment_paths(corrupt.path())[0]).unwrap(), bytes, "byte {offset}");
     }
 }
 
 #[tokio::test]
-async fn a_missing_or_strange_segment_is_refused_and_a_half_made_one_is_made_again() {
+async fn bad_segments_are_rejected_and_incomplete_segment_is_recreated() {
     let directory = tempfile::tempdir().unwrap();
-    let mut log = open_with(directory.path(), SMALL).unwrap();
+    let mut log = open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap();
     for index in 0..30 {
-        log.blocking_append([put(1, index, vec![7; 1000])]).await.unwrap();
+        log.blocking_append([put_entry(1, index, vec![7; 1000])]).await.unwrap();
     }
     drop(log);
-    let segments = files(directory.path());
+    let segments = segment_paths(directory.path());
     assert!(segments.len() >= 4, "{segments:?}");
-    let copy = || {
+    let copy_log = || {
         let copy = tempfile::tempdir().unwrap();
         for file in &segments {
             fs::copy(file, copy.path().join(file.file_name().unwrap())).unwrap();
         }
-        (files(copy.path()), copy)
+        (segment_paths(copy.path()), copy)
     };
-    let refused = |directory: &Path, word: &str| {
-        let error = open_with(directory, SMALL).err().unwrap_or_else(|| panic!("not seen: {word}"));
-        assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(word), "{error}");
+    let assert_rejected = |directory: &Path, expected: &str| {
+        let error = open_with(directory, SMALL_SEGMENT_BYTES).err().unwrap_or_else(|| panic!("not seen: {expected}"));
+        assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(expected), "{error}");
     };
 
-    let (files_there, directory) = copy();
-    fs::remove_file(&files_there[1]).unwrap();
-    refused(directory.path(), "is missing");
-    let (files_there, directory) = copy();
-    fs::copy(&files_there[0], &files_there[1]).unwrap();
-    refused(directory.path(), "another file's");
+    let (paths, directory) = copy_log();
+    fs::remove_file(&paths[1]).unwrap();
+    assert_rejected(directory.path(), "is missing");
+    let (paths, directory) = copy_log();
+    fs::copy(&paths[0], &paths[1]).unwrap();
+    assert_rejected(directory.path(), "another file's");
     // A crash can tear the end of the last segment, but not of an earlier one.
-    let (files_there, directory) = copy();
-    let mut bytes = fs::read(&files_there[1]).unwrap();
+    let (paths, directory) = copy_log();
+    let mut bytes = fs::read(&paths[1]).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     bytes[end] = 0;
-    fs::write(&files_there[1], bytes).unwrap();
-    refused(directory.path(), "there is a later segment");
+    fs::write(&paths[1], bytes).unwrap();
+    assert_rejected(directory.path(), "there is a later segment");
 
-    for half_made in [Vec::new(), vec![0; SMALL], fs::read(&segments[0]).unwrap()[..HEAD_BYTES - 1].to_vec()] {
-        let (files_there, directory) = copy();
-        let next = directory.path().join(format!("{:020}.wal", files_there.len() + 1));
-        fs::write(&next, &half_made).unwrap();
-        let mut log = open_with(directory.path(), SMALL).unwrap();
-        assert_eq!(ids(&mut log).await.len(), 30);
+    for incomplete in
+        [Vec::new(), vec![0; SMALL_SEGMENT_BYTES], fs::read(&segments[0]).unwrap()[..SEGMENT_HEADER_BYTES - 1].to_vec()]
+    {
+        let (paths, directory) = copy_log();
+        let next = directory.path().join(format!("{:020}.wal", paths.len() + 1));
+        fs::write(&next, &incomplete).unwrap();
+        let mut log = open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap();
+        assert_eq!(log_ids(&mut log).await.len(), 30);
         for index in 30..40 {
-            log.blocking_append([put(1, index, vec![7; 1000])]).await.unwrap();
+            log.blocking_append([put_entry(1, index, vec![7; 1000])]).await.unwrap();
         }
         drop(log);
-        assert_eq!(ids(&mut open_with(directory.path(), SMALL).unwrap()).await.len(), 40);
+        assert_eq!(log_ids(&mut open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap()).await.len(), 40);
     }
 }
 
 /// Covers reads from the cache, from disk and after a restart, and the deletion of purged segments.
 #[tokio::test]
-async fn entries_are_read_as_they_were_written_until_they_are_purged() {
+async fn entries_round_trip_until_purged() {
     let directory = tempfile::tempdir().unwrap();
-    let all: Vec<Entry> = (0..400).map(|index| put(1, index, vec![index as u8; 40_000])).collect();
+    let all_entries: Vec<Entry> = (0..400).map(|index| put_entry(1, index, vec![index as u8; 40_000])).collect();
     let mut log = open_with(directory.path(), 1 << 20).unwrap();
-    for entries in all.chunks(7) {
+    for entries in all_entries.chunks(7) {
         log.blocking_append(entries.iter().cloned()).await.unwrap();
     }
     // The entries exceed the cache capacity.
-    assert_eq!(log.try_get_log_entries(..).await.unwrap(), all);
-    assert_eq!(log.try_get_log_entries(10..=12).await.unwrap(), all[10..13]);
-    assert_eq!(log.try_get_log_entries(399..1000).await.unwrap(), all[399..]);
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), all_entries);
+    assert_eq!(log.try_get_log_entries(10..=12).await.unwrap(), all_entries[10..13]);
+    assert_eq!(log.try_get_log_entries(399..1000).await.unwrap(), all_entries[399..]);
     log.truncate_after(Some(log_id(1, 389))).await.unwrap();
     log.save_committed(Some(log_id(1, 380))).await.unwrap();
     log.blocking_append([entry(2, 390)]).await.unwrap();
     drop(log);
 
     let mut log = open_with(directory.path(), 1 << 20).unwrap();
-    let mut expected = all[..390].to_vec();
+    let mut expected = all_entries[..390].to_vec();
     expected.push(entry(2, 390));
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected);
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 380)));
-    let (before, dispensable) = (files(directory.path()).len(), log.disk().dispensable(4 << 20, 300).unwrap());
-    log.purge(log_id(1, dispensable)).await.unwrap();
+    let (file_count_before, purge_index) =
+        (segment_paths(directory.path()).len(), log.downgrade().last_purgeable_index(4 << 20, 300).unwrap());
+    log.purge(log_id(1, purge_index)).await.unwrap();
     // The purge shares a sync with the vote, after which the segments are deleted.
     log.save_vote(&vote(3)).await.unwrap();
     drop(log);
-    assert!(files(directory.path()).len() + 4 < before, "{before} files before");
+    assert!(segment_paths(directory.path()).len() + 4 < file_count_before, "{file_count_before} files before");
 
     let mut log = open_with(directory.path(), 1 << 20).unwrap();
-    assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected[dispensable as usize + 1..]);
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected[purge_index as usize + 1..]);
     let state = log.get_log_state().await.unwrap();
-    assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id(1, dispensable)), Some(log_id(2, 390))));
+    assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id(1, purge_index)), Some(log_id(2, 390))));
     assert_eq!(log.read_vote().await.unwrap(), Some(vote(3)));
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 380)));
 }
 
 #[tokio::test]
-async fn a_committed_position_that_the_log_does_not_hold_is_not_kept() {
+async fn commit_position_is_clamped_to_last_entry() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     log.save_committed(Some(log_id(1, 5))).await.unwrap();
@@ -246,13 +250,13 @@ async fn a_committed_position_that_the_log_does_not_hold_is_not_kept() {
 
 /// A node that has voted must not mistake a lost log for a first start, or it could vote twice in the same term.
 #[tokio::test]
-async fn a_log_that_is_lost_after_a_vote_is_refused() {
+async fn missing_log_is_rejected_after_vote() {
     let root = tempfile::tempdir().unwrap();
-    let (directory, begun) = (root.path().join("log"), root.path().join("begun"));
+    let (directory, marker_path) = (root.path().join("log"), root.path().join("begun"));
     fs::create_dir(&directory).unwrap();
-    let open = || LogStore::open(&directory, &begun, SEGMENT_BYTES);
+    let open = || LogStore::open(&directory, &marker_path, SEGMENT_BYTES);
     let mut log = open().unwrap();
-    assert!(!begun.exists(), "a node that has not voted is free to begin");
+    assert!(!marker_path.exists(), "a node that has not voted is free to begin");
     log.save_vote(&vote(1)).await.unwrap();
     drop(log);
     assert_eq!(open().unwrap().read_vote().await.unwrap(), Some(vote(1)));
@@ -264,96 +268,97 @@ async fn a_log_that_is_lost_after_a_vote_is_refused() {
 }
 
 #[test]
-fn a_frame_is_valid_only_in_its_own_place() {
-    let seal = FrameKey::new([1; 32]);
+fn frame_is_bound_to_its_offset_and_key() {
+    let key = FrameKey::new([1; 32]);
     let mut frame = frame::empty_frame();
-    let range = frame::put(&mut frame, &Step::Entry(entry(1, 7))).unwrap();
-    frame::put(&mut frame, &Step::Committed(log_id(1, 6))).unwrap();
-    frame::put(&mut frame, &Step::TruncateAfter(None)).unwrap();
-    seal.close(&mut frame, 100);
+    let range = frame::encode_record(&mut frame, &LogOp::Entry(entry(1, 7))).unwrap();
+    frame::encode_record(&mut frame, &LogOp::Committed(log_id(1, 6))).unwrap();
+    frame::encode_record(&mut frame, &LogOp::TruncateAfter(None)).unwrap();
+    key.finish_frame(&mut frame, 100);
     let mut segment = vec![0; 100];
     segment.extend(&frame);
     segment.extend([0; 50]);
 
-    let body = seal.frame(&segment, 100).unwrap();
+    let body = key.read_frame(&segment, 100).unwrap();
     let records =
         [Record::Entry(log_id(1, 7), range.clone()), Record::Committed(log_id(1, 6)), Record::TruncateAfter(None)];
-    assert_eq!(frame::records(body).unwrap(), records);
+    assert_eq!(frame::decode_records(body).unwrap(), records);
     assert_eq!(frame::read_entry(&frame[range.clone()], &log_id(1, 7)).unwrap(), Payload::Blank);
     assert!(frame::read_entry(&frame[range], &log_id(1, 8)).is_err(), "it is another entry's");
-    assert_eq!(seal.frame_behind(&segment, 0), Some(100));
-    assert_eq!(FrameKey::new([2; 32]).frame(&segment, 100), None);
-    let elsewhere = [&[0; 99][..], &frame].concat();
-    assert_eq!(seal.frame(&elsewhere, 99), None);
-    for at in 0..frame.len() {
-        let mut damaged = segment.clone();
-        damaged[100 + at] ^= 1;
-        assert_eq!(seal.frame(&damaged, 100), None, "byte {at}");
+    assert_eq!(key.find_next_frame(&segment, 0), Some(100));
+    assert_eq!(FrameKey::new([2; 32]).read_frame(&segment, 100), None);
+    let shifted = [&[0; 99][..], &frame].concat();
+    assert_eq!(key.read_frame(&shifted, 99), None);
+    for offset in 0..frame.len() {
+        let mut corrupt = segment.clone();
+        corrupt[100 + offset] ^= 1;
+        assert_eq!(key.read_frame(&corrupt, 100), None, "byte {offset}");
     }
-    assert!(frame.len() > FRAME_BYTES);
+    assert!(frame.len() > FRAME_HEADER_BYTES);
 }
 
 #[test]
-fn a_damaged_segment_head_is_not_read() {
+fn corrupt_segment_header_is_rejected() {
     let checkpoint = Checkpoint {
         vote: Some(Vote::new_committed(u64::MAX, MemberId { node: NodeId(31), incarnation: Incarnation(u64::MAX) })),
         committed: Some(log_id(u64::MAX, u64::MAX)),
         purged: Some(log_id(u64::MAX, u64::MAX)),
     };
-    let seal = FrameKey::new([9; 32]);
-    let head = seal.head(5, &checkpoint).unwrap();
-    assert_eq!(FrameKey::read_head(&head), Some((seal, 5, checkpoint)));
-    for at in 0..head.len() {
-        let mut damaged = head.clone();
-        damaged[at] ^= 1;
-        assert_eq!(FrameKey::read_head(&damaged), None, "byte {at}");
-        assert_eq!(FrameKey::read_head(&head[..at]), None);
+    let key = FrameKey::new([9; 32]);
+    let header = key.encode_header(5, &checkpoint).unwrap();
+    assert_eq!(FrameKey::decode_header(&header), Some((key, 5, checkpoint)));
+    for offset in 0..header.len() {
+        let mut corrupt = header.clone();
+        corrupt[offset] ^= 1;
+        assert_eq!(FrameKey::decode_header(&corrupt), None, "byte {offset}");
+        assert_eq!(FrameKey::decode_header(&header[..offset]), None);
     }
 }
 
 /// A crash cannot cause these gaps, and segment numbers alone would not reveal them.
 #[tokio::test]
-async fn a_hole_between_or_before_the_entries_is_refused() {
+async fn gap_in_entries_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let mut log = open_with(directory.path(), SMALL).unwrap();
+    let mut log = open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap();
     for index in 0..30 {
-        log.blocking_append([put(1, index, vec![7; 1000])]).await.unwrap();
+        log.blocking_append([put_entry(1, index, vec![7; 1000])]).await.unwrap();
     }
     drop(log);
-    let first = files(directory.path())[0].clone();
-    let whole = fs::read(&first).unwrap();
-    let refused = |word: &str| {
-        let error = open_with(directory.path(), SMALL).err().unwrap_or_else(|| panic!("not seen: {word}"));
-        assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(word), "{error}");
+    let first = segment_paths(directory.path())[0].clone();
+    let intact = fs::read(&first).unwrap();
+    let assert_rejected = |expected: &str| {
+        let error =
+            open_with(directory.path(), SMALL_SEGMENT_BYTES).err().unwrap_or_else(|| panic!("not seen: {expected}"));
+        assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(expected), "{error}");
     };
     // Zero the last frame of a non-final segment.
-    let (seal, _, _) = FrameKey::read_head(&whole).unwrap();
-    let (mut last, mut end) = (0, HEAD_BYTES);
-    while let Some(body) = seal.frame(&whole, end) {
-        (last, end) = (end, end + FRAME_BYTES + body.len());
+    let (key, _, _) = FrameKey::decode_header(&intact).unwrap();
+    let (mut last_frame_offset, mut end) = (0, SEGMENT_HEADER_BYTES);
+    while let Some(body) = key.read_frame(&intact, end) {
+        (last_frame_offset, end) = (end, end + FRAME_HEADER_BYTES + body.len());
     }
-    let mut blank = whole.clone();
-    blank[last..].fill(0);
-    fs::write(&first, &blank).unwrap();
-    refused("a hole in the log");
+    let mut zeroed = intact.clone();
+    zeroed[last_frame_offset..].fill(0);
+    fs::write(&first, &zeroed).unwrap();
+    assert_rejected("a hole in the log");
     fs::remove_file(&first).unwrap();
-    refused("are missing");
-    fs::write(&first, &whole).unwrap();
-    assert_eq!(ids(&mut open_with(directory.path(), SMALL).unwrap()).await.len(), 30);
+    assert_rejected("are missing");
+    fs::write(&first, &intact).unwrap();
+    assert_eq!(log_ids(&mut open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap()).await.len(), 30);
 }
 
 /// After a vote, a bad header in the only segment is corruption and not an interrupted creation, so the file must not
 /// be deleted.
 #[tokio::test]
-async fn a_damaged_only_segment_is_refused_after_a_vote() {
+async fn corrupt_sole_segment_is_rejected_after_vote() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     log.save_vote(&vote(1)).await.unwrap();
     drop(log);
-    let file = files(directory.path())[0].clone();
-    let damaged = vec![0; HEAD_BYTES];
-    fs::write(&file, &damaged).unwrap();
+    let file = segment_paths(directory.path())[0].clone();
+    let corrupt = vec![0; SEGMENT_HEADER_BYTES];
+    fs::write(&file, &corrupt).unwrap();
     let error = open(directory.path()).err().expect("its vote is lost");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
-    assert_eq!(fs::read(&file).unwrap(), damaged);
+    assert_eq!(fs::read(&file).unwrap(), corrupt);
 }

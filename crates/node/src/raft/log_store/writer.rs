@@ -11,30 +11,30 @@ use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::frame::{self, Checkpoint, FRAME_BYTES, Step};
-use super::index::Contents;
+use super::frame::{self, Checkpoint, FRAME_HEADER_BYTES, LogOp};
+use super::index::LogIndex;
 use super::segments::{self, Segment};
-use crate::raft::stall_timer::WaitClock;
-use crate::raft::types::{LogId, Tokio, Types};
+use crate::raft::stall_timer::StallTimer;
+use crate::raft::types::{LogId, Tokio, TypeConfig};
 
 /// Maximum capacity of a frame buffer retained for reuse.
-const KEPT_BUFFER_BYTES: usize = 256 << 10;
+const MAX_SPARE_BUFFER_BYTES: usize = 256 << 10;
 
 /// State shared between the log's handles and its writer thread.
-pub struct Shared {
-    state: Mutex<State>,
+pub struct LogWriter {
+    state: Mutex<WriterState>,
     /// Signaled when a sync is requested or the log is closed.
     has_work: Condvar,
-    pub clock: Arc<WaitClock>,
+    pub sync_timer: Arc<StallTimer>,
     directory: PathBuf,
     segment_bytes: usize,
 }
 
 /// In-memory state of the log. Operations are visible here immediately, before they are durable.
-pub struct State {
-    pub contents: Contents,
+pub struct WriterState {
+    pub contents: LogIndex,
     /// The frame that collects operations for the next write.
-    next: Frame,
+    pending: PendingFrame,
     /// Recycled buffer for the frame after the pending one.
     spare: Vec<u8>,
     /// Segment files, in order. Frames are appended to the last one.
@@ -46,103 +46,110 @@ pub struct State {
     is_closed: bool,
 }
 
-struct Frame {
+struct PendingFrame {
     number: u64,
     bytes: Vec<u8>,
-    waiters: Vec<Waiter>,
+    waiters: Vec<SyncWaiter>,
 }
 
 /// A pending action that runs when a sync completes.
-pub enum Waiter {
+pub enum SyncWaiter {
     Caller(oneshot::Sender<io::Result<()>>),
-    Entries(IOFlushed<Types<Tokio>>),
+    Entries(IOFlushed<TypeConfig<Tokio>>),
     /// Once the purge is durable, deletes the segments that have no entries after this one.
     Purge(LogId),
 }
 
-impl Waiter {
-    fn tell(self, result: &io::Result<()>) {
+impl SyncWaiter {
+    fn notify(self, result: &io::Result<()>) {
         match self {
             // If the receiver is gone, Raft is shutting down.
-            Waiter::Caller(caller) => drop(caller.send(copy_result(result))),
-            Waiter::Entries(callback) => callback.io_completed(copy_result(result)),
-            Waiter::Purge(_) => {}
+            SyncWaiter::Caller(caller) => drop(caller.send(clone_result(result))),
+            SyncWaiter::Entries(callback) => callback.io_completed(clone_result(result)),
+            SyncWaiter::Purge(_) => {}
         }
     }
 
-    fn purges(&self) -> Option<LogId> {
-        if let Waiter::Purge(upto) = self { Some(*upto) } else { None }
+    fn purge_target(&self) -> Option<LogId> {
+        if let SyncWaiter::Purge(up_to) = self { Some(*up_to) } else { None }
     }
 }
 
 /// A frame to write, with its target segment.
-struct Job {
-    frame: Frame,
+struct WriteJob {
+    frame: PendingFrame,
     segment: Segment,
     /// The checkpoint for the next segment's header, if this frame fills the current segment.
-    next_begins: Option<Checkpoint>,
+    next_checkpoint: Option<Checkpoint>,
 }
 
-impl State {
+impl WriterState {
     /// Applies an operation and adds it to the pending frame.
     ///
     /// # Errors
     /// Returns the stored disk error if the log has failed, or `InvalidData` if the operation is too large.
-    pub fn put(&mut self, step: Step) -> io::Result<()> {
-        self.working()?;
-        let number = self.next.number;
-        let range = frame::put(&mut self.next.bytes, &step)?;
-        match step {
-            Step::Vote(vote) => self.contents.checkpoint.vote = Some(vote),
-            Step::Entry(entry) => self.contents.append(entry, number, range),
-            Step::Committed(committed) => self.contents.checkpoint.committed = Some(committed),
-            Step::TruncateAfter(last) => self.contents.truncate_after(last),
-            Step::Purge(upto) => self.contents.purge(upto),
+    pub fn put(&mut self, op: LogOp) -> io::Result<()> {
+        self.check_fault()?;
+        let number = self.pending.number;
+        let range = frame::encode_record(&mut self.pending.bytes, &op)?;
+        match op {
+            LogOp::Vote(vote) => self.contents.checkpoint.vote = Some(vote),
+            LogOp::Entry(entry) => self.contents.append(entry, number, range),
+            LogOp::Committed(committed) => self.contents.checkpoint.committed = Some(committed),
+            LogOp::TruncateAfter(last) => self.contents.truncate_after(last),
+            LogOp::Purge(up_to) => self.contents.purge(up_to),
         }
         Ok(())
     }
 
     /// Takes the pending frame for writing and replaces it with an empty one.
-    fn begin_job(&mut self, segment_bytes: usize) -> Job {
+    fn take_job(&mut self, segment_bytes: usize) -> WriteJob {
         let mut bytes = mem::take(&mut self.spare);
-        bytes.resize(FRAME_BYTES, 0);
-        let next = Frame { number: self.next.number + 1, bytes, waiters: Vec::new() };
-        let frame = mem::replace(&mut self.next, next);
+        bytes.resize(FRAME_HEADER_BYTES, 0);
+        let pending = PendingFrame { number: self.pending.number + 1, bytes, waiters: Vec::new() };
+        let frame = mem::replace(&mut self.pending, pending);
         let segment = self.segments.last_mut().expect("a log has a segment from its opening on");
-        let fills = segment.end + frame.bytes.len() >= segment_bytes;
-        if let (true, Some(last)) = (fills, self.contents.last()) {
-            segment.ends_at = Some(last.index());
+        let fills_segment = segment.end + frame.bytes.len() >= segment_bytes;
+        if let (true, Some(last)) = (fills_segment, self.contents.last_log_id()) {
+            segment.last_index = Some(last.index());
         }
-        let next_begins = fills.then(|| self.contents.checkpoint.clone());
-        Job { frame, segment: segment.clone(), next_begins }
+        let next_checkpoint = fills_segment.then(|| self.contents.checkpoint.clone());
+        WriteJob { frame, segment: segment.clone(), next_checkpoint }
     }
 
-    fn keep_buffer(&mut self, mut bytes: Vec<u8>) {
+    fn recycle_buffer(&mut self, mut bytes: Vec<u8>) {
         bytes.clear();
-        bytes.shrink_to(KEPT_BUFFER_BYTES);
+        bytes.shrink_to(MAX_SPARE_BUFFER_BYTES);
         self.spare = bytes;
     }
 
-    fn working(&self) -> io::Result<()> {
-        self.fault.as_ref().map_or(Ok(()), |(kind, what)| Err(io::Error::new(*kind, what.clone())))
+    fn check_fault(&self) -> io::Result<()> {
+        self.fault.as_ref().map_or(Ok(()), |(kind, message)| Err(io::Error::new(*kind, message.clone())))
     }
 }
 
-impl Shared {
-    pub fn new(directory: PathBuf, segment_bytes: usize, contents: Contents, segments: Vec<Segment>) -> Shared {
+impl LogWriter {
+    pub fn new(directory: PathBuf, segment_bytes: usize, contents: LogIndex, segments: Vec<Segment>) -> LogWriter {
         let written = segments.iter().map(|segment| segment.end as u64).sum();
-        let next = Frame { number: 1, bytes: frame::empty_frame(), waiters: Vec::new() };
-        let state = State { contents, next, spare: Vec::new(), segments, written, fault: None, is_closed: false };
-        Shared { state: Mutex::new(state), has_work: Condvar::new(), clock: Arc::default(), directory, segment_bytes }
+        let pending = PendingFrame { number: 1, bytes: frame::empty_frame(), waiters: Vec::new() };
+        let state =
+            WriterState { contents, pending, spare: Vec::new(), segments, written, fault: None, is_closed: false };
+        LogWriter {
+            state: Mutex::new(state),
+            has_work: Condvar::new(),
+            sync_timer: Arc::default(),
+            directory,
+            segment_bytes,
+        }
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, WriterState> {
         self.state.lock()
     }
 
     /// Requests a sync. `waiter` is notified once all earlier operations are durable.
-    pub fn sync(&self, mut state: MutexGuard<'_, State>, waiter: Waiter) {
-        state.next.waiters.push(waiter);
+    pub fn sync(&self, mut state: MutexGuard<'_, WriterState>, waiter: SyncWaiter) {
+        state.pending.waiters.push(waiter);
         drop(state);
         self.has_work.notify_one();
     }
@@ -155,70 +162,70 @@ impl Shared {
 
     /// Runs the write loop until the log is closed.
     pub fn run(&self) {
-        let _ended = EndGuard(self);
+        let _guard = ExitGuard(self);
         while let Some(job) = self.next_job() {
-            self.carry_out(job);
+            self.process_job(job);
         }
     }
 
     /// Blocks until a sync is requested or the log is closed, then takes the pending frame. On close, operations
     /// without a waiter are flushed too. Returns `None` once the log is closed and flushed.
-    fn next_job(&self) -> Option<Job> {
+    fn next_job(&self) -> Option<WriteJob> {
         let mut state = self.state();
-        while state.next.waiters.is_empty() {
+        while state.pending.waiters.is_empty() {
             if state.is_closed {
-                if state.next.bytes.len() > FRAME_BYTES && state.fault.is_none() {
+                if state.pending.bytes.len() > FRAME_HEADER_BYTES && state.fault.is_none() {
                     break;
                 }
                 return None;
             }
             self.has_work.wait(&mut state);
         }
-        Some(state.begin_job(self.segment_bytes))
+        Some(state.take_job(self.segment_bytes))
     }
 
     /// Writes and syncs a frame, notifies its waiters, then creates and deletes segments as needed.
-    fn carry_out(&self, mut job: Job) {
-        self.clock.begin(time::now());
+    fn process_job(&self, mut job: WriteJob) {
+        self.sync_timer.start(time::now());
         let result = self.write(&mut job);
-        self.settle(&job, &result);
-        let Job { frame: Frame { bytes, waiters, .. }, segment, next_begins } = job;
-        let purged = waiters.iter().filter_map(Waiter::purges).max();
-        waiters.into_iter().for_each(|waiter| waiter.tell(&result));
+        self.record_write(&job, &result);
+        let WriteJob { frame: PendingFrame { bytes, waiters, .. }, segment, next_checkpoint } = job;
+        let purged = waiters.iter().filter_map(SyncWaiter::purge_target).max();
+        waiters.into_iter().for_each(|waiter| waiter.notify(&result));
         if result.is_ok() {
-            if let Some(checkpoint) = next_begins {
-                self.note_fault(&self.begin_segment(&segment, &checkpoint));
+            if let Some(checkpoint) = next_checkpoint {
+                self.record_fault(&self.roll_segment(&segment, &checkpoint));
             }
-            if let Some(upto) = purged {
-                self.note_fault(&self.delete_upto(upto));
+            if let Some(up_to) = purged {
+                self.record_fault(&self.delete_purged_segments(up_to));
             }
         }
         // Stop the timer last, so that a hang while creating or deleting a file also counts as a disk stall.
-        self.clock.count(time::now());
-        self.state().keep_buffer(bytes);
+        self.sync_timer.stop_and_record(time::now());
+        self.state().recycle_buffer(bytes);
     }
 
-    fn write(&self, job: &mut Job) -> io::Result<()> {
-        self.state().working()?;
-        let Job { frame, segment, .. } = job;
-        if frame.bytes.len() > FRAME_BYTES {
-            segment.seal.close(&mut frame.bytes, segment.end);
+    fn write(&self, job: &mut WriteJob) -> io::Result<()> {
+        self.state().check_fault()?;
+        let WriteJob { frame, segment, .. } = job;
+        if frame.bytes.len() > FRAME_HEADER_BYTES {
+            segment.key.finish_frame(&mut frame.bytes, segment.end);
             segment.write(&frame.bytes, self.segment_bytes)?;
         }
         segment.file.sync_data()
     }
 
     /// Updates the state after a write, or records the disk error.
-    fn settle(&self, job: &Job, result: &io::Result<()>) {
+    fn record_write(&self, job: &WriteJob, result: &io::Result<()>) {
         if result.is_err() {
-            return self.note_fault(result);
+            return self.record_fault(result);
         }
-        let Job { frame, segment, .. } = job;
-        if frame.bytes.len() == FRAME_BYTES {
+        let WriteJob { frame, segment, .. } = job;
+        if frame.bytes.len() == FRAME_HEADER_BYTES {
             return;
         }
         let mut state = self.state();
-        state.contents.frame_written(frame.number, segment.ordinal, segment.end);
+        state.contents.mark_frame_written(frame.number, segment.number, segment.end);
         state.written += frame.bytes.len() as u64;
         if let Some(segment) = state.segments.last_mut() {
             segment.end += frame.bytes.len();
@@ -226,28 +233,28 @@ impl Shared {
         }
     }
 
-    fn begin_segment(&self, last: &Segment, checkpoint: &Checkpoint) -> io::Result<()> {
-        let segment = segments::create(&self.directory, last.ordinal + 1, self.segment_bytes, checkpoint)?;
+    fn roll_segment(&self, last: &Segment, checkpoint: &Checkpoint) -> io::Result<()> {
+        let segment = segments::create(&self.directory, last.number + 1, self.segment_bytes, checkpoint)?;
         let mut state = self.state();
         state.written += segment.end as u64;
         state.segments.push(segment);
         Ok(())
     }
 
-    fn delete_upto(&self, upto: LogId) -> io::Result<()> {
-        let dispensable: Vec<Segment> = {
+    fn delete_purged_segments(&self, up_to: LogId) -> io::Result<()> {
+        let obsolete: Vec<Segment> = {
             let mut state = self.state();
-            let closed = state.segments.len() - 1;
-            let may_go = |segment: &&Segment| segment.ends_at.is_none_or(|index| index <= upto.index());
-            let count = state.segments[..closed].iter().take_while(may_go).count();
+            let closed_count = state.segments.len() - 1;
+            let is_obsolete = |segment: &&Segment| segment.last_index.is_none_or(|index| index <= up_to.index());
+            let count = state.segments[..closed_count].iter().take_while(is_obsolete).count();
             state.segments.drain(..count).collect()
         };
-        segments::delete(&self.directory, &dispensable)
+        segments::delete(&self.directory, &obsolete)
     }
 
     /// Fails the log permanently if `result` is an error. A lost write is never retried, so no later write may follow
     /// it.
-    fn note_fault(&self, result: &io::Result<()>) {
+    fn record_fault(&self, result: &io::Result<()>) {
         let Err(error) = result else { return };
         let mut state = self.state();
         if state.fault.is_none() {
@@ -256,27 +263,27 @@ impl Shared {
         }
     }
 
-    /// Like `note_fault`, but does nothing if the log is closed.
-    fn note_fault_if_open(&self, result: &io::Result<()>) {
+    /// Like `record_fault`, but does nothing if the log is closed.
+    fn record_fault_if_open(&self, result: &io::Result<()>) {
         if !self.state().is_closed {
-            self.note_fault(result);
+            self.record_fault(result);
         }
     }
 }
 
 /// Fails all current and future sync waiters when the thread exits, including on panic.
-struct EndGuard<'a>(&'a Shared);
+struct ExitGuard<'a>(&'a LogWriter);
 
-impl Drop for EndGuard<'_> {
+impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
-        let ended = Err(io::Error::other("the log's writer has ended"));
-        self.0.note_fault_if_open(&ended);
-        let waiters = mem::take(&mut self.0.state().next.waiters);
-        waiters.into_iter().for_each(|waiter| waiter.tell(&ended));
+        let result = Err(io::Error::other("the log's writer has ended"));
+        self.0.record_fault_if_open(&result);
+        let waiters = mem::take(&mut self.0.state().pending.waiters);
+        waiters.into_iter().for_each(|waiter| waiter.notify(&result));
     }
 }
 
-fn copy_result(result: &io::Result<()>) -> io::Result<()> {
+fn clone_result(result: &io::Result<()>) -> io::Result<()> {
     result.as_ref().map(|&()| ()).map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 

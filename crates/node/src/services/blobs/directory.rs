@@ -17,20 +17,20 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use image_cloud_base::fs::{create_private_directory, sync_name};
+use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::blobs::{FileHash, KeptFile};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_base::protocol::user::UnixMillis;
 
-use super::store::KeptStore;
+use super::store::BlobStore;
 
 const OWNER_FILE: &str = "cluster.id";
-pub const QUARANTINE: &str = "quarantine";
+pub const QUARANTINE_DIR: &str = "quarantine";
 
 /// The directory in which a cluster stores its blobs.
 #[derive(Clone, Debug)]
 pub struct BlobDirectory {
-    pub store: KeptStore,
+    pub store: BlobStore,
     /// The configured directory. It differs from that of `store` if another cluster owns it.
     pub root: PathBuf,
     /// Whether the cluster owns the directory of `store`.
@@ -41,9 +41,9 @@ impl BlobDirectory {
     /// Finds the directory of `cluster`. Claims `root` if it has no owner, and is empty or holds a blob that the ledger
     /// references.
     pub fn resolve(
-        root: &KeptStore,
+        root: &BlobStore,
         cluster: ClusterId,
-        referenced: impl FnOnce() -> BTreeSet<KeptFile>,
+        referenced: impl FnOnce() -> BTreeSet<BlobRef>,
     ) -> io::Result<BlobDirectory> {
         let owner_file = root.directory.join(OWNER_FILE);
         let in_root = |is_owned| BlobDirectory { is_owned, ..BlobDirectory::unowned(root) };
@@ -55,7 +55,7 @@ impl BlobDirectory {
         if owner.is_some() || subdirectory.store.directory.exists() {
             return Ok(subdirectory);
         }
-        let files = [list(&root.directory)?, list(&root.directory.join(QUARANTINE))?].concat();
+        let files = [list(&root.directory)?, list(&root.directory.join(QUARANTINE_DIR))?].concat();
         let blobs: BTreeSet<FileHash> = files.iter().filter(|file| !file.is_partial).map(|file| file.hash).collect();
         if !blobs.is_empty() && !referenced().iter().any(|file| blobs.contains(&file.hash)) {
             return Ok(in_root(false));
@@ -69,26 +69,26 @@ impl BlobDirectory {
     }
 
     /// `root`, used without owning it.
-    pub fn unowned(root: &KeptStore) -> BlobDirectory {
+    pub fn unowned(root: &BlobStore) -> BlobDirectory {
         BlobDirectory { store: root.clone(), root: root.directory.clone(), is_owned: false }
     }
 
     /// The directory that `cluster` uses if it does not own `root`.
-    pub fn subdirectory(root: &KeptStore, cluster: ClusterId) -> BlobDirectory {
-        let store = KeptStore { directory: root.directory.join(format!("cluster-{cluster}")), ..root.clone() };
+    pub fn subdirectory(root: &BlobStore, cluster: ClusterId) -> BlobDirectory {
+        let store = BlobStore { directory: root.directory.join(format!("cluster-{cluster}")), ..root.clone() };
         BlobDirectory { store, root: root.directory.clone(), is_owned: true }
     }
 
     /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
-    pub fn restore(&self, file: KeptFile) -> bool {
+    pub fn restore(&self, file: BlobRef) -> bool {
         if self.store.has(file) {
             return true;
         }
         let (name, target) = (file.hash.to_string(), self.store.path(file.hash));
         let is_copy = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.len() == file.bytes);
-        let quarantined = self.store.directory.join(QUARANTINE).join(&name);
+        let quarantined = self.store.directory.join(QUARANTINE_DIR).join(&name);
         // An operator may have copied this cluster's blobs into a directory that another cluster owns.
-        let foreign = [self.root.join(&name), self.root.join(QUARANTINE).join(&name)];
+        let foreign = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
         let restored = match foreign.into_iter().find(is_copy) {
             _ if is_copy(&quarantined) => fs::rename(&quarantined, &target),
             Some(source) => {
@@ -96,7 +96,7 @@ impl BlobDirectory {
             }
             None => return self.store.has(file),
         };
-        match ignore_not_found(restored.and_then(|()| sync_name(&target))) {
+        match ignore_not_found(restored.and_then(|()| sync_parent_directory(&target))) {
             Ok(Some(())) => log::info!("restored blob {}", target.display()),
             // Another node that shares the directory restored it first.
             Ok(None) => {}
@@ -111,7 +111,7 @@ impl BlobDirectory {
 pub struct BlobFile {
     pub path: PathBuf,
     pub hash: FileHash,
-    pub modified: Date,
+    pub modified: UnixMillis,
     pub is_partial: bool,
 }
 
@@ -129,7 +129,12 @@ pub fn list(directory: &Path) -> io::Result<Vec<BlobFile>> {
         // Another node that shares the directory may have just removed the file.
         let Some(metadata) = ignore_not_found(entry.metadata())? else { continue };
         let modified = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-        files.push(BlobFile { path: entry.path(), hash, modified: Date(modified.as_millis() as u64), is_partial });
+        files.push(BlobFile {
+            path: entry.path(),
+            hash,
+            modified: UnixMillis(modified.as_millis() as u64),
+            is_partial,
+        });
     }
     Ok(files)
 }
@@ -156,5 +161,5 @@ fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) ->
     let mut file = File::create_new(&temporary)?;
     let replaced = write(&mut file).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&temporary, path));
     replaced.inspect_err(|_| _ = fs::remove_file(&temporary))?;
-    sync_name(path)
+    sync_parent_directory(path)
 }

@@ -7,15 +7,15 @@ use std::{fs, io};
 
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::blobs::{FileHash, KeptFile};
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::units::format::count;
+use image_cloud_base::units::format::pluralize;
 use image_cloud_core::blob_gc::{Action, Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob};
 use image_cloud_core::ledger::Withdrawals;
 
-use super::directory::{BlobDirectory, BlobFile, QUARANTINE, ignore_not_found, list, write_atomically};
-use super::store::KeptStore;
+use super::directory::{BlobDirectory, BlobFile, QUARANTINE_DIR, ignore_not_found, list, write_atomically};
+use super::store::BlobStore;
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
@@ -36,27 +36,27 @@ impl GarbageCollector {
     pub fn run(
         &mut self,
         directory: &BlobDirectory,
-        referenced: &BTreeSet<KeptFile>,
+        referenced: &BTreeSet<BlobRef>,
         withdrawals: &Withdrawals,
         elapsed: Duration,
     ) -> io::Result<()> {
         if !directory.is_owned || directory.store.directory != directory.root {
-            let root = KeptStore { directory: directory.root.clone(), ..directory.store.clone() };
+            let root = BlobStore { directory: directory.root.clone(), ..directory.store.clone() };
             let mut actions = root.plan(&mut Collector::default(), referenced, withdrawals, Duration::ZERO)?;
             actions.retain(|(_, action)| *action == Action::DeleteWithdrawn);
-            root.perform_all(actions);
+            root.apply_all(actions);
         }
         if !directory.is_owned {
             return Ok(());
         }
         let store = &directory.store;
         // Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
-        let timers_file = store.quarantine().join(format!("timers-{}.json", self.node));
+        let timers_file = store.quarantine_dir().join(format!("timers-{}.json", self.node));
         // Lost timers restart the quarantine period, which is safe.
         let load = || fs::read(&timers_file).ok().and_then(|json| serde_json::from_slice(&json).ok());
         let timers = self.timers.get_or_insert_with(|| load().unwrap_or_default());
         let before = timers.clone();
-        store.perform_all(store.plan(timers, referenced, withdrawals, elapsed)?);
+        store.apply_all(store.plan(timers, referenced, withdrawals, elapsed)?);
         store.delete_abandoned_transfers()?;
         if *timers != before
             && let Err(error) = write_atomically(&timers_file, &serde_json::to_vec(timers)?)
@@ -67,24 +67,24 @@ impl GarbageCollector {
     }
 }
 
-impl KeptStore {
+impl BlobStore {
     /// Quarantines unreferenced blobs, and returns the referenced ones that are missing.
     ///
     /// # Errors
     /// Fails if the directory cannot be read.
     #[deprecated = "nodes collect garbage themselves"]
-    pub fn tidy(&self, named: &BTreeSet<KeptFile>) -> io::Result<BTreeSet<KeptFile>> {
-        self.perform_all(self.plan(&mut Collector::default(), named, &Withdrawals::default(), Duration::ZERO)?);
+    pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
+        self.apply_all(self.plan(&mut Collector::default(), referenced, &Withdrawals::default(), Duration::ZERO)?);
         self.delete_abandoned_transfers()?;
-        Ok(named.iter().copied().filter(|file| !self.has(*file)).collect())
+        Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
     }
 
-    fn quarantine(&self) -> PathBuf {
-        self.directory.join(QUARANTINE)
+    fn quarantine_dir(&self) -> PathBuf {
+        self.directory.join(QUARANTINE_DIR)
     }
 
     fn delete_abandoned_transfers(&self) -> io::Result<()> {
-        let cutoff = Date(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
+        let cutoff = UnixMillis(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
         for file in list(&self.directory)?.iter().filter(|file| file.is_partial && file.modified < cutoff) {
             // Best effort: the next collection retries.
             let _ = fs::remove_file(&file.path);
@@ -95,27 +95,27 @@ impl KeptStore {
     fn plan(
         &self,
         collector: &mut Collector,
-        referenced: &BTreeSet<KeptFile>,
+        referenced: &BTreeSet<BlobRef>,
         withdrawals: &Withdrawals,
         elapsed: Duration,
     ) -> io::Result<Vec<(UnreferencedBlob, Action)>> {
         let referenced: BTreeSet<FileHash> = referenced.iter().map(|file| file.hash).collect();
         let mut unreferenced = Vec::new();
-        for (directory, is_quarantined) in [(self.directory.clone(), false), (self.quarantine(), true)] {
+        for (directory, is_quarantined) in [(self.directory.clone(), false), (self.quarantine_dir(), true)] {
             for BlobFile { hash, modified, is_partial, .. } in list(&directory)? {
                 if !is_partial && !referenced.contains(&hash) {
-                    let withdrawn = withdrawals.date_of(hash);
+                    let withdrawn = withdrawals.withdrawn_at(hash);
                     unreferenced.push(UnreferencedBlob { hash, modified, withdrawn, is_quarantined });
                 }
             }
         }
-        Ok(collector.step(Date(unix_millis()), elapsed, &unreferenced))
+        Ok(collector.step(UnixMillis(unix_millis()), elapsed, &unreferenced))
     }
 
-    fn perform_all(&self, actions: Vec<(UnreferencedBlob, Action)>) {
+    fn apply_all(&self, actions: Vec<(UnreferencedBlob, Action)>) {
         let mut quarantined = 0;
         for (blob, action) in actions {
-            match ignore_not_found(self.perform(&blob, action)) {
+            match ignore_not_found(self.apply(&blob, action)) {
                 Ok(Some(())) => quarantined += u64::from(action == Action::Quarantine),
                 // Another node that shares the directory got there first.
                 Ok(None) => {}
@@ -125,17 +125,17 @@ impl KeptStore {
         if quarantined > 0 {
             log::warn!(
                 "moved {} to {}: deleted after {QUARANTINE_DAYS} days of running time unless referenced again",
-                count(quarantined, "unreferenced blob", "unreferenced blobs"),
-                self.quarantine().display()
+                pluralize(quarantined, "unreferenced blob", "unreferenced blobs"),
+                self.quarantine_dir().display()
             );
         }
     }
 
-    fn perform(&self, blob: &UnreferencedBlob, action: Action) -> io::Result<()> {
-        let (live, quarantined) = (self.path(blob.hash), self.quarantine().join(blob.hash.to_string()));
+    fn apply(&self, blob: &UnreferencedBlob, action: Action) -> io::Result<()> {
+        let (live, quarantined) = (self.path(blob.hash), self.quarantine_dir().join(blob.hash.to_string()));
         let reason = match action {
             Action::Quarantine => {
-                create_private_directory(&self.quarantine())?;
+                create_private_directory(&self.quarantine_dir())?;
                 return fs::rename(live, quarantined);
             }
             Action::DeleteWithdrawn => "withdrawn",
@@ -161,69 +161,69 @@ mod tests {
     const NEW: ClusterId = ClusterId([2; 32]);
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    fn root() -> (tempfile::TempDir, KeptStore) {
+    fn temp_store() -> (tempfile::TempDir, BlobStore) {
         let temporary = tempfile::tempdir().unwrap();
-        let store = KeptStore { directory: temporary.path().join("kept"), reserved: 0 };
+        let store = BlobStore { directory: temporary.path().join("kept"), reserved: 0 };
         (temporary, store)
     }
 
     /// Stores a blob that was uploaded long ago.
-    fn put(store: &KeptStore, content: &str) -> KeptFile {
+    fn put(store: &BlobStore, content: &str) -> BlobRef {
         let hash = FileHash(*blake3::hash(content.as_bytes()).as_bytes());
         fs::create_dir_all(&store.directory).unwrap();
         fs::write(store.path(hash), content).unwrap();
         File::open(store.path(hash)).unwrap().set_modified(UNIX_EPOCH).unwrap();
-        KeptFile { hash, bytes: content.len() as u64 }
+        BlobRef { hash, bytes: content.len() as u64 }
     }
 
     /// Runs one collection as node `node` of `cluster`.
-    fn run(
-        root: &KeptStore,
+    fn collect(
+        root: &BlobStore,
         cluster: ClusterId,
         node: u16,
-        referenced: &[KeptFile],
+        referenced: &[BlobRef],
         elapsed: Duration,
     ) -> BlobDirectory {
-        let referenced: BTreeSet<KeptFile> = referenced.iter().copied().collect();
+        let referenced: BTreeSet<BlobRef> = referenced.iter().copied().collect();
         let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
         GarbageCollector::new(NodeId(node)).run(&directory, &referenced, &Withdrawals::default(), elapsed).unwrap();
         directory
     }
 
     #[test]
-    fn a_cluster_leaves_the_blobs_of_another_cluster_alone() {
-        let (_temporary, root) = root();
-        assert!(run(&root, OLD, 1, &[], DAY).is_owned, "an empty directory is adopted");
+    fn blobs_of_other_clusters_are_not_collected() {
+        let (_temporary, root) = temp_store();
+        assert!(collect(&root, OLD, 1, &[], DAY).is_owned, "an empty directory is adopted");
         let blob = put(&root, "old");
-        let other = run(&root, NEW, 1, &[], 30 * DAY);
+        let other = collect(&root, NEW, 1, &[], 30 * DAY);
         assert!(root.has(blob) && other.store.directory != root.directory);
 
-        let others_blob = put(&other.store, "new");
-        run(&root, OLD, 1, &[blob], 30 * DAY);
-        assert!(root.has(blob) && other.store.has(others_blob));
+        let other_blob = put(&other.store, "new");
+        collect(&root, OLD, 1, &[blob], 30 * DAY);
+        assert!(root.has(blob) && other.store.has(other_blob));
         assert!(other.restore(blob) && root.has(blob), "a referenced blob is linked, not moved");
     }
 
     #[test]
-    fn an_unmarked_directory_is_adopted_only_if_the_ledger_references_its_blobs() {
-        let (_temporary, root) = root();
+    fn unowned_directory_is_adopted_only_if_its_blobs_are_referenced() {
+        let (_temporary, root) = temp_store();
         let [known, unknown] = ["known", "unknown"].map(|content| put(&root, content));
-        assert!(!run(&root, NEW, 1, &[], 30 * DAY).is_owned);
+        assert!(!collect(&root, NEW, 1, &[], 30 * DAY).is_owned);
         assert_eq!(fs::read_dir(&root.directory).unwrap().count(), 2);
 
-        assert!(run(&root, OLD, 1, &[known], DAY).is_owned);
+        assert!(collect(&root, OLD, 1, &[known], DAY).is_owned);
         assert!(root.has(known) && !root.has(unknown));
-        assert_eq!(run(&root, OLD, 1, &[], DAY).store.directory, root.directory, "the owner is recorded");
+        assert_eq!(collect(&root, OLD, 1, &[], DAY).store.directory, root.directory, "the owner is recorded");
     }
 
     #[test]
-    fn a_quarantined_blob_can_be_restored_for_seven_days_however_many_nodes_share_the_directory() {
-        let (_temporary, root) = root();
-        let directory = run(&root, OLD, 1, &[], DAY);
+    fn quarantine_lasts_seven_days_in_shared_directory() {
+        let (_temporary, root) = temp_store();
+        let directory = collect(&root, OLD, 1, &[], DAY);
         let [wanted, garbage] = ["wanted", "garbage"].map(|content| put(&root, content));
         let unrelated = root.directory.join("photo.png.part");
         fs::write(&unrelated, "not a blob").unwrap();
-        let run_all = |elapsed| (1..=3).for_each(|node| _ = run(&root, OLD, node, &[], elapsed));
+        let run_all = |elapsed| (1..=3).for_each(|node| _ = collect(&root, OLD, node, &[], elapsed));
         [Duration::ZERO, Duration::ZERO, 3 * DAY, 3 * DAY].into_iter().for_each(run_all);
         assert!(!root.has(wanted) && directory.restore(wanted));
 

@@ -34,106 +34,116 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-pub use self::store::{Arriving, KeptStore};
+pub use self::store::{BlobStore, BlobWriter};
 
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{MemberId, UserId};
-use image_cloud_base::protocol::blobs::{KeptFile, KeptRequest, KeptResponse, PIECE_BYTES};
-use image_cloud_base::protocol::cluster_version::Level;
+use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::frame::time_on_the_way;
+use image_cloud_base::protocol::frame::max_transfer_time;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::problem::{Problem, ProblemCode};
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::size;
+use image_cloud_base::units::format::format_size;
 
 use self::directory::BlobDirectory;
 use self::gc::GarbageCollector;
-use self::store::StoreError;
-use super::ledger::LedgerAccess;
-use crate::state::Keys;
-use crate::transport::{CallError, Links};
+pub(crate) use self::store::StoreError;
+use super::ledger::LedgerService;
+use crate::state::KeyCache;
+use crate::transport::{PeerPool, RpcError};
 
 /// Interval between resyncs with the ledger, and the shorter delay after startup, from which failed attempts back off.
-const PAUSE: Duration = Duration::from_secs(60);
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+const INITIAL_RESYNC_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval for polling peers for a newer cluster key.
-const KEYS_EVERY: Duration = Duration::from_secs(3);
+const KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Timeout for fetching one chunk from a peer.
-const PIECE_LIMIT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of chunk requests that are pipelined to hide the round-trip time.
-const PIECES_AHEAD: usize = 4;
+const MAX_INFLIGHT_CHUNKS: usize = 4;
 
 /// Base timeout for replicating a new blob. Transfer time for its size is added.
-const SPREADING: Duration = Duration::from_secs(60);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of concurrent uploads and downloads.
-const AT_ONCE: usize = 64;
+const MAX_TRANSFERS: usize = 64;
 /// Maximum number of concurrent downloads per share link. Further requests wait.
-const AT_ONCE_BY_LINK: usize = 4;
+const MAX_TRANSFERS_PER_LINK: usize = 4;
 
 /// Timeout for acquiring a transfer permit.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Stores, replicates and serves this node's blobs.
-pub struct KeptPictures {
-    pub store: KeptStore,
-    pub links: Links,
-    pub ledger: LedgerAccess,
+pub struct BlobService {
+    pub store: BlobStore,
+    pub links: PeerPool,
+    pub ledger: LedgerService,
     /// The cluster keys, which are also synchronized between nodes.
-    pub keys: Arc<Keys>,
+    pub keys: Arc<KeyCache>,
     /// Maximum size of one blob.
     pub most_bytes: u64,
     /// Storage quota per user.
     pub most_user_bytes: u64,
-    turns: Arc<Semaphore>,
+    transfer_permits: Arc<Semaphore>,
     /// Separate pool, so link downloads cannot starve registered users.
-    turns_of_links: Arc<Semaphore>,
+    link_download_permits: Arc<Semaphore>,
     /// One semaphore per share link with downloads in progress.
-    turns_of_link: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
+    per_link_permits: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
 }
 
 /// A permit for one upload or download, released on drop.
-pub struct Turn {
-    _of_all: OwnedSemaphorePermit,
-    _of_link: Option<OwnedSemaphorePermit>,
+pub struct Permit {
+    _global: OwnedSemaphorePermit,
+    _per_link: Option<OwnedSemaphorePermit>,
 }
 
-impl KeptPictures {
+impl BlobService {
     pub fn new(
-        store: KeptStore,
-        links: Links,
-        ledger: LedgerAccess,
-        keys: Arc<Keys>,
-        most_bytes: u64,
-        most_user_bytes: u64,
-    ) -> KeptPictures {
-        let [turns, turns_of_links] = [(), ()].map(|()| Arc::new(Semaphore::new(AT_ONCE)));
-        let turns_of_link = Mutex::default();
-        KeptPictures { store, links, ledger, keys, most_bytes, most_user_bytes, turns, turns_of_links, turns_of_link }
+        store: BlobStore,
+        peers: PeerPool,
+        ledger: LedgerService,
+        keys: Arc<KeyCache>,
+        max_blob_bytes: u64,
+        max_user_bytes: u64,
+    ) -> BlobService {
+        let [transfer_permits, link_download_permits] = [(), ()].map(|()| Arc::new(Semaphore::new(MAX_TRANSFERS)));
+        let per_link_permits = Mutex::default();
+        BlobService {
+            store,
+            links: peers,
+            ledger,
+            keys,
+            most_bytes: max_blob_bytes,
+            most_user_bytes: max_user_bytes,
+            transfer_permits,
+            link_download_permits,
+            per_link_permits,
+        }
     }
 
     /// Whether blob storage is enabled.
-    pub fn is_on(&self) -> bool {
-        self.ledger.raft.level() >= Level::KEEPS_PICTURES && self.most_user_bytes > 0
+    pub fn is_enabled(&self) -> bool {
+        self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_STORAGE && self.most_user_bytes > 0
     }
 
     /// Fails if blob storage is disabled. Must be called before sending or proposing any blob message, because older
     /// nodes cannot decode them.
-    fn check_is_on(&self) -> Result<(), Problem> {
-        if self.is_on() {
+    fn check_enabled(&self) -> Result<(), Problem> {
+        if self.is_enabled() {
             return Ok(());
         }
         let detail = "this cluster keeps no pictures: finish its upgrade with `client upgrade finish`, or set limits.kept_user_mib";
         Err(Problem::new(ProblemCode::Conflict, detail))
     }
 
-    async fn turn(turns: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Problem> {
-        match timeout(PATIENCE, turns.clone().acquire_owned()).await {
-            Ok(Ok(turn)) => Ok(turn),
+    async fn acquire(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Problem> {
+        match timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
             _ => {
                 let detail = "too many pictures are on their way to and from this node: try again, or at another node";
                 Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(1000))
@@ -141,50 +151,53 @@ impl KeptPictures {
         }
     }
 
-    /// Starts an upload from the blob's owner. Returns no [`Arriving`] if this node already has the blob.
+    /// Starts an upload from the blob's owner. Returns no [`BlobWriter`] if this node already has the blob.
     ///
     /// # Errors
     /// Fails if the blob is too large, the disk is full or blob storage is disabled.
-    pub async fn begin(&self, file: KeptFile) -> Result<(Option<Arriving>, Turn), Problem> {
-        self.check_is_on()?;
+    pub async fn start_upload(&self, file: BlobRef) -> Result<(Option<BlobWriter>, Permit), Problem> {
+        self.check_enabled()?;
         let limit = self.most_bytes;
         if file.bytes > limit {
-            let detail = format!("the file has {}, at most {} are kept", size(file.bytes), size(limit));
+            let detail = format!("the file has {}, at most {} are kept", format_size(file.bytes), format_size(limit));
             return Err(Problem::new(ProblemCode::TooLarge, detail));
         }
-        let turn = Turn { _of_all: Self::turn(&self.turns).await?, _of_link: None };
-        if self.renew(file).await {
-            return Ok((None, turn));
+        let permit = Permit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
+        if self.touch(file).await {
+            return Ok((None, permit));
         }
-        let directory = self.directory().await.map_err(refused)?;
-        Ok((Some(directory.store.begin(file).await.map_err(refused)?), turn))
+        let directory = self.directory().await.map_err(store_problem)?;
+        Ok((Some(directory.store.start_write(file).await.map_err(store_problem)?), permit))
     }
 
     /// Replicates a local blob to the other voters. Returns once a quorum has it on disk.
     ///
     /// # Errors
     /// Fails if no quorum stores the blob.
-    pub async fn spread(&self, file: KeptFile) -> Result<(), Problem> {
-        let others = self.others();
-        let needed = majority(others.len() + 1);
-        let limit = SPREADING + time_on_the_way(file.bytes as usize);
-        let take = async |member| (member, self.links.kept(member, KeptRequest::Take(file), limit).await);
-        let mut taking: FuturesUnordered<_> = others.into_iter().map(take).collect();
-        let (mut have, mut full) = (1, BTreeSet::new());
-        while have < needed {
-            match taking.next().await {
-                Some((_, Ok(KeptResponse::Taken))) => have += 1,
-                Some((member, Ok(KeptResponse::Full))) => _ = full.insert(member.node),
+    pub async fn replicate(&self, file: BlobRef) -> Result<(), Problem> {
+        let voters = self.other_voters();
+        let quorum = majority(voters.len() + 1);
+        let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(file.bytes as usize);
+        let replicate_to =
+            async |member| (member, self.links.blob_request(member, BlobRequest::Take(file), rpc_timeout).await);
+        let mut pending: FuturesUnordered<_> = voters.into_iter().map(replicate_to).collect();
+        let (mut acks, mut full_nodes) = (1, BTreeSet::new());
+        while acks < quorum {
+            match pending.next().await {
+                Some((_, Ok(BlobResponse::Taken))) => acks += 1,
+                Some((member, Ok(BlobResponse::Full))) => _ = full_nodes.insert(member.node),
                 Some(_) => {}
-                None if full.is_empty() => {
+                None if full_nodes.is_empty() => {
                     let detail =
                         "no majority of the nodes has taken the picture: `client status` shows which are there";
                     return Err(Problem::new(ProblemCode::NoQuorum, detail));
                 }
                 None => {
-                    let full: Vec<String> = full.iter().map(ToString::to_string).collect();
-                    let detail =
-                        format!("too little room is left on the disk of node {}: make room there", full.join(" and "));
+                    let full_nodes: Vec<String> = full_nodes.iter().map(ToString::to_string).collect();
+                    let detail = format!(
+                        "too little room is left on the disk of node {}: make room there",
+                        full_nodes.join(" and ")
+                    );
                     return Err(Problem::new(ProblemCode::StorageFull, detail));
                 }
             }
@@ -197,16 +210,16 @@ impl KeptPictures {
     ///
     /// # Errors
     /// Fails if no reachable node has the blob.
-    pub async fn check(&self, file: KeptFile) -> Result<(), Problem> {
-        self.check_is_on()?;
-        if self.renew(file).await {
+    pub async fn check_exists(&self, file: BlobRef) -> Result<(), Problem> {
+        self.check_enabled()?;
+        if self.touch(file).await {
             return Ok(());
         }
-        let at_end = KeptRequest::Piece { file, from: file.bytes };
-        let ask = async |member| self.links.kept(member, at_end.clone(), PIECE_LIMIT).await;
-        let mut asking: FuturesUnordered<_> = self.others().into_iter().map(ask).collect();
-        while let Some(answer) = asking.next().await {
-            if matches!(answer, Ok(KeptResponse::Piece(_))) {
+        let probe = BlobRequest::Piece { file, from: file.bytes };
+        let send_probe = async |member| self.links.blob_request(member, probe.clone(), CHUNK_TIMEOUT).await;
+        let mut pending: FuturesUnordered<_> = self.other_voters().into_iter().map(send_probe).collect();
+        while let Some(response) = pending.next().await {
+            if matches!(response, Ok(BlobResponse::Piece(_))) {
                 return Ok(());
             }
         }
@@ -218,59 +231,60 @@ impl KeptPictures {
     ///
     /// # Errors
     /// Fails if the offer does not exist or no node has its blob.
-    pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, KeptFile, Turn), Problem> {
-        let missing = |detail: String| Problem::new(ProblemCode::NotFound, detail);
+    pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, BlobRef, Permit), Problem> {
+        let not_found = |detail: String| Problem::new(ProblemCode::NotFound, detail);
         // An offer's blob never changes, but a share link's list does, and a stale list may include images that have
         // since been removed.
-        if self.ledger.raft.read(|ledger| ledger.letters().kept().offer(offer).is_none()).1 {
+        if self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_none()).1 {
             self.ledger.read_barrier().await?;
         }
-        let file = self.ledger.raft.read(|ledger| ledger.kept_file(user, offer)).1;
-        let file = file.ok_or_else(|| missing(format!("the cluster keeps no picture for offer {offer}")))?;
-        let turn = Turn { _of_all: Self::turn(&self.turns).await?, _of_link: None };
-        self.open_file(turn, file).await
+        let file = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer)).1;
+        let file = file.ok_or_else(|| not_found(format!("the cluster keeps no picture for offer {offer}")))?;
+        let permit = Permit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
+        self.open_file(permit, file).await
     }
 
     /// Opens a blob of a share link.
     ///
     /// # Errors
     /// Fails if no node has the blob.
-    pub async fn open_for_link(&self, link: UserId, file: KeptFile) -> Result<(File, KeptFile, Turn), Problem> {
+    pub async fn open_for_link(&self, link: UserId, file: BlobRef) -> Result<(File, BlobRef, Permit), Problem> {
         // Acquire the per-link permit first, so that waiting requests hold no permits that other links need.
-        let of_link = Self::turn(&self.turns_of(link)).await?;
-        let turn = Turn { _of_all: Self::turn(&self.turns_of_links).await?, _of_link: Some(of_link) };
-        self.open_file(turn, file).await
+        let link_permit = Self::acquire(&self.link_semaphore(link)).await?;
+        let permit =
+            Permit { _global: Self::acquire(&self.link_download_permits).await?, _per_link: Some(link_permit) };
+        self.open_file(permit, file).await
     }
 
-    fn turns_of(&self, link: UserId) -> Arc<Semaphore> {
-        let mut turns = self.turns_of_link.lock();
-        if let Some(turns) = turns.get(&link).and_then(Weak::upgrade) {
-            return turns;
+    fn link_semaphore(&self, link: UserId) -> Arc<Semaphore> {
+        let mut semaphores = self.per_link_permits.lock();
+        if let Some(semaphore) = semaphores.get(&link).and_then(Weak::upgrade) {
+            return semaphore;
         }
-        turns.retain(|_, turns| turns.strong_count() > 0);
-        let fresh = Arc::new(Semaphore::new(AT_ONCE_BY_LINK));
-        turns.insert(link, Arc::downgrade(&fresh));
-        fresh
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(MAX_TRANSFERS_PER_LINK));
+        semaphores.insert(link, Arc::downgrade(&semaphore));
+        semaphore
     }
 
     /// Opens a referenced blob, fetching it from a peer if it is missing locally.
-    async fn open_file(&self, turn: Turn, file: KeptFile) -> Result<(File, KeptFile, Turn), Problem> {
+    async fn open_file(&self, permit: Permit, file: BlobRef) -> Result<(File, BlobRef, Permit), Problem> {
         let open = async || self.with_blob(file, move |store| store.open(file)).await;
         let mut opened = open().await;
         if opened.is_none() {
             self.fetch_from_any(file).await?;
             opened = open().await;
         }
-        let missing = || Problem::new(ProblemCode::NotFound, "no node has this picture any more");
-        Ok((opened.ok_or_else(missing)?, file, turn))
+        let not_found = || Problem::new(ProblemCode::NotFound, "no node has this picture any more");
+        Ok((opened.ok_or_else(not_found)?, file, permit))
     }
 
     /// Fetches a blob from the first peer that has it. Returns `Ok` even if none does.
-    async fn fetch_from_any(&self, file: KeptFile) -> Result<(), Problem> {
-        for other in self.others() {
-            match self.fetch(other, file).await {
+    async fn fetch_from_any(&self, file: BlobRef) -> Result<(), Problem> {
+        for peer in self.other_voters() {
+            match self.fetch(peer, file).await {
                 Ok(()) => return Ok(()),
-                Err(FetchError::Store(error)) => return Err(refused(error)),
+                Err(FetchError::Store(error)) => return Err(store_problem(error)),
                 Err(FetchError::Missing) => {}
             }
         }
@@ -278,31 +292,31 @@ impl KeptPictures {
     }
 
     /// Handles a blob request from a peer.
-    pub async fn answer(&self, caller: MemberId, request: KeptRequest) -> KeptResponse {
+    pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
-            KeptRequest::Take(file) if file.bytes > self.most_bytes => KeptResponse::Full,
-            KeptRequest::Take(file) if self.renew(file).await => KeptResponse::Taken,
-            KeptRequest::Take(file) => match self.fetch(caller, file).await {
-                Ok(()) => KeptResponse::Taken,
-                Err(FetchError::Store(StoreError::Full { .. })) => KeptResponse::Full,
-                Err(_) => KeptResponse::Missing,
+            BlobRequest::Take(file) if file.bytes > self.most_bytes => BlobResponse::Full,
+            BlobRequest::Take(file) if self.touch(file).await => BlobResponse::Taken,
+            BlobRequest::Take(file) => match self.fetch(caller, file).await {
+                Ok(()) => BlobResponse::Taken,
+                Err(FetchError::Store(StoreError::Full { .. })) => BlobResponse::Full,
+                Err(_) => BlobResponse::Missing,
             },
             // A non-member must never receive a rotated key, even if its certificate is valid.
-            KeptRequest::Keys { .. } if !self.is_member(caller) => KeptResponse::Missing,
-            KeptRequest::Keys { current } => {
+            BlobRequest::Keys { .. } if !self.is_member(caller) => BlobResponse::Missing,
+            BlobRequest::Keys { current } => {
                 let keys = self.keys.clone();
                 let newer = spawn_blocking(move || keys.newer_than(current)).await.ok().flatten();
-                newer.map_or(KeptResponse::Missing, |(current, old)| KeptResponse::Keys { current, old })
+                newer.map_or(BlobResponse::Missing, |(current, old)| BlobResponse::Keys { current, old })
             }
-            KeptRequest::Piece { file, from } => {
-                let piece = self.with_blob(file, move |store| store.piece(file, from)).await;
-                piece.map_or(KeptResponse::Missing, |piece| KeptResponse::Piece(piece.into()))
+            BlobRequest::Piece { file, from } => {
+                let chunk = self.with_blob(file, move |store| store.read_chunk(file, from)).await;
+                chunk.map_or(BlobResponse::Missing, |chunk| BlobResponse::Piece(chunk.into()))
             }
         }
     }
 
     /// Whether this node has the blob. If so, restarts its grace period.
-    async fn renew(&self, file: KeptFile) -> bool {
+    async fn touch(&self, file: BlobRef) -> bool {
         self.with_blob(file, move |store| Some(store.renew(file))).await.unwrap_or(false)
     }
 
@@ -310,8 +324,8 @@ impl KeptPictures {
     /// caller's thread, which also runs Raft.
     async fn with_blob<T: Send + 'static>(
         &self,
-        file: KeptFile,
-        access: impl FnOnce(&KeptStore) -> Option<T> + Send + 'static,
+        file: BlobRef,
+        access: impl FnOnce(&BlobStore) -> Option<T> + Send + 'static,
     ) -> Option<T> {
         let directory = self.directory().await.ok()?;
         spawn_blocking(move || directory.restore(file).then(|| access(&directory.store))?).await.ok()?
@@ -325,7 +339,7 @@ impl KeptPictures {
             cluster.ok_or_else(|| self.store.disk_error(io::Error::other("the node has not joined a cluster")))?;
         let resolve = async || {
             let (root, (_, ledger)) = (self.store.clone(), self.ledger.raft.ledger());
-            self.blocking(move || BlobDirectory::resolve(&root, cluster, || ledger.kept_files())).await
+            self.run_blocking(move || BlobDirectory::resolve(&root, cluster, || ledger.referenced_blobs())).await
         };
         let mut directory = resolve().await?;
         // Giving up the directory is permanent, so it must not be decided from a stale ledger.
@@ -334,19 +348,21 @@ impl KeptPictures {
             if !directory.is_owned {
                 // The subdirectory also records the decision: otherwise the cluster's own uploads would later make it
                 // adopt the root.
-                let own = BlobDirectory::subdirectory(&self.store, cluster);
-                let create = move || create_private_directory(&own.store.directory).map(|_| own);
-                directory = self.blocking(create).await.unwrap_or(directory);
+                let subdirectory = BlobDirectory::subdirectory(&self.store, cluster);
+                let create = move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory);
+                directory = self.run_blocking(create).await.unwrap_or(directory);
             }
         }
         // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
-        if directory.store.directory != directory.root && self.ledger.raft.level() < Level::BLOB_SUBDIRECTORIES {
+        if directory.store.directory != directory.root
+            && self.ledger.raft.cluster_version() < ClusterVersion::BLOB_SUBDIRECTORIES
+        {
             return Ok(BlobDirectory::unowned(&self.store));
         }
         Ok(directory)
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -355,73 +371,77 @@ impl KeptPictures {
     }
 
     /// Downloads a blob from a peer.
-    async fn fetch(&self, from: MemberId, file: KeptFile) -> Result<(), FetchError> {
-        let mut arriving = self.directory().await?.store.begin(file).await?;
-        let ask = async |first| self.links.kept(from, KeptRequest::Piece { file, from: first }, PIECE_LIMIT).await;
-        let mut pieces = stream::iter((0..file.bytes).step_by(PIECE_BYTES as usize)).map(ask).buffered(PIECES_AHEAD);
-        while let Some(piece) = pieces.next().await {
-            match piece? {
-                KeptResponse::Piece(piece) => arriving.add(&piece).await?,
+    async fn fetch(&self, source: MemberId, file: BlobRef) -> Result<(), FetchError> {
+        let mut writer = self.directory().await?.store.start_write(file).await?;
+        let request_chunk = async |offset| {
+            self.links.blob_request(source, BlobRequest::Piece { file, from: offset }, CHUNK_TIMEOUT).await
+        };
+        let mut chunks = stream::iter((0..file.bytes).step_by(CHUNK_BYTES as usize))
+            .map(request_chunk)
+            .buffered(MAX_INFLIGHT_CHUNKS);
+        while let Some(chunk) = chunks.next().await {
+            match chunk? {
+                BlobResponse::Piece(chunk) => writer.write_chunk(&chunk).await?,
                 _ => return Err(FetchError::Missing),
             }
         }
-        Ok(arriving.finish().await?)
+        Ok(writer.finish().await?)
     }
 
     fn is_member(&self, node: MemberId) -> bool {
         self.ledger.raft.memberships().borrow().places.contains_key(&node)
     }
 
-    fn others(&self) -> Vec<MemberId> {
-        let me = self.ledger.shared.member;
-        self.ledger.raft.memberships().borrow().voters.iter().copied().filter(|voter| *voter != me).collect()
+    fn other_voters(&self) -> Vec<MemberId> {
+        let local_member = self.ledger.shared.member;
+        self.ledger.raft.memberships().borrow().voters.iter().copied().filter(|voter| *voter != local_member).collect()
     }
 
     /// Periodically resyncs the blob directory with the ledger while the node runs.
-    pub async fn follow_ledger(&self) {
+    pub async fn run_resync_loop(&self) {
         let node = self.ledger.shared.node();
-        let (mut pause, mut previous, mut has_warned) = (FIRST_PAUSE, now(), false);
+        let (mut delay, mut previous, mut has_warned) = (INITIAL_RESYNC_DELAY, now(), false);
         let collector = Arc::new(Mutex::new(GarbageCollector::new(node)));
         loop {
-            sleep(pause).await;
+            sleep(delay).await;
             let start = now();
             // A longer gap means that the process was suspended, which is not running time.
-            let elapsed = start.since(std::mem::replace(&mut previous, start)).min(2 * PAUSE);
-            pause = match self.resync(collector.clone(), elapsed).await {
+            let elapsed = start.since(std::mem::replace(&mut previous, start)).min(2 * RESYNC_INTERVAL);
+            delay = match self.resync(collector.clone(), elapsed).await {
                 Ok(Some(BlobDirectory { store, root, .. })) if store.directory != root && !has_warned => {
                     has_warned = true;
-                    let (root, own) = (root.display(), store.directory.display());
-                    log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {own}");
-                    PAUSE
+                    let (root, subdirectory) = (root.display(), store.directory.display());
+                    log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {subdirectory}");
+                    RESYNC_INTERVAL
                 }
-                Ok(_) => PAUSE,
+                Ok(_) => RESYNC_INTERVAL,
                 Err(problem) => {
                     verbose!("node {node}: blob resync postponed: {problem}");
-                    (2 * pause).min(PAUSE)
+                    (2 * delay).min(RESYNC_INTERVAL)
                 }
             }
         }
     }
 
     /// Polls peers for a newer cluster key, in case this machine was missed after `cloud-node key rotate`.
-    pub async fn follow_keys(&self) {
+    pub async fn run_key_sync_loop(&self) {
         loop {
-            sleep(KEYS_EVERY).await;
-            if self.ledger.raft.level() < Level::KEEPS_PICTURES {
+            sleep(KEY_POLL_INTERVAL).await;
+            if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
                 continue;
             }
             let current = self.keys.current().id();
-            for other in self.others() {
-                let asked = self.links.kept(other, KeptRequest::Keys { current }, PIECE_LIMIT).await;
-                let Ok(KeptResponse::Keys { current, old }) = asked else { continue };
+            for peer in self.other_voters() {
+                let response = self.links.blob_request(peer, BlobRequest::Keys { current }, CHUNK_TIMEOUT).await;
+                let Ok(BlobResponse::Keys { current, old }) = response else { continue };
                 let (keys, node) = (self.keys.clone(), self.ledger.shared.node());
                 match spawn_blocking(move || keys.adopt(&current, &old)).await {
-                    Ok(Ok(new)) => {
+                    Ok(Ok(key_id)) => {
                         let text =
-                            format!("node {node} had an older cluster key, and took {new} from node {}", other.node);
+                            format!("node {node} had an older cluster key, and took {key_id} from node {}", peer.node);
                         self.ledger.shared.record(log::Level::Warn, EventKind::Alarm { text });
                     }
-                    Ok(Err(error)) => log::error!("node {node}: node {} has newer cluster keys: {error}", other.node),
+                    Ok(Err(error)) => log::error!("node {node}: node {} has newer cluster keys: {error}", peer.node),
                     Err(_) => {}
                 }
                 break;
@@ -440,18 +460,18 @@ impl KeptPictures {
         self.ledger.read_barrier().await?;
         let (root, (_, ledger)) = (self.store.directory.clone(), self.ledger.raft.ledger());
         let withdrawals = ledger.withdrawals().clone();
-        let inspect = move || Ok((ledger.kept_files(), root.exists()));
-        let (referenced, root_exists) = self.blocking(inspect).await.map_err(refused)?;
+        let inspect = move || Ok((ledger.referenced_blobs(), root.exists()));
+        let (referenced, root_exists) = self.run_blocking(inspect).await.map_err(store_problem)?;
         if referenced.is_empty() && !root_exists {
             return Ok(None);
         }
-        let directory = self.directory().await.map_err(refused)?;
+        let directory = self.directory().await.map_err(store_problem)?;
         let collect = move || {
             collector.lock().run(&directory, &referenced, &withdrawals, elapsed)?;
-            let missing: Vec<KeptFile> = referenced.into_iter().filter(|file| !directory.restore(*file)).collect();
+            let missing: Vec<BlobRef> = referenced.into_iter().filter(|file| !directory.restore(*file)).collect();
             Ok((directory, missing))
         };
-        let (directory, missing) = self.blocking(collect).await.map_err(refused)?;
+        let (directory, missing) = self.run_blocking(collect).await.map_err(store_problem)?;
         for file in missing {
             self.fetch_from_any(file).await?;
         }
@@ -471,14 +491,14 @@ impl From<StoreError> for FetchError {
     }
 }
 
-impl From<CallError> for FetchError {
-    fn from(_: CallError) -> Self {
+impl From<RpcError> for FetchError {
+    fn from(_: RpcError) -> Self {
         FetchError::Missing
     }
 }
 
 /// Converts a store error to an API problem.
-pub fn refused(error: StoreError) -> Problem {
+pub fn store_problem(error: StoreError) -> Problem {
     let code = match &error {
         StoreError::Full { .. } => ProblemCode::StorageFull,
         StoreError::OtherFile => ProblemCode::BadRequest,

@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::fs::{create_private_directory, sync_name};
-use image_cloud_base::protocol::blobs::{FileHash, KeptFile, PIECE_BYTES};
-use image_cloud_base::units::format::size;
+use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
+use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
+use image_cloud_base::units::format::format_size;
 use rustix::fs::{FallocateFlags, Timespec, Timestamps, UTIME_NOW, fallocate, futimens, statvfs};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 /// Failure to store a blob.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    #[error("the disk of this node has only {} left, and {} of it are for the log: make room there, for example by emptying kept/quarantine", size(*.free), size(*.reserved))]
+    #[error("the disk of this node has only {} left, and {} of it are for the log: make room there, for example by emptying kept/quarantine", format_size(*.free), format_size(*.reserved))]
     Full { free: u64, reserved: u64 },
     #[error("the file is not the one that was announced")]
     OtherFile,
@@ -24,85 +24,85 @@ pub enum StoreError {
 
 /// A directory of blobs, each named by its hash.
 #[derive(Clone, Debug)]
-pub struct KeptStore {
+pub struct BlobStore {
     pub directory: PathBuf,
     /// Free space reserved for the Raft log, in bytes.
     pub reserved: u64,
 }
 
-impl KeptStore {
+impl BlobStore {
     pub(super) fn path(&self, hash: FileHash) -> PathBuf {
         self.directory.join(hash.to_string())
     }
 
     /// Whether the blob exists with the expected size.
-    pub fn has(&self, file: KeptFile) -> bool {
-        self.path(file.hash).metadata().is_ok_and(|there| there.len() == file.bytes)
+    pub fn has(&self, file: BlobRef) -> bool {
+        self.path(file.hash).metadata().is_ok_and(|metadata| metadata.len() == file.bytes)
     }
 
     /// Whether the blob exists. If so, updates its mtime, which restarts its garbage collection grace period.
-    pub fn renew(&self, file: KeptFile) -> bool {
+    pub fn renew(&self, file: BlobRef) -> bool {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };
-        self.has(file) && File::open(self.path(file.hash)).is_ok_and(|there| futimens(there, &times).is_ok())
+        self.has(file) && File::open(self.path(file.hash)).is_ok_and(|handle| futimens(handle, &times).is_ok())
     }
 
     /// Opens a blob and verifies its hash. A corrupt blob is deleted, so that it is fetched again from a peer.
-    pub fn open(&self, file: KeptFile) -> Option<File> {
+    pub fn open(&self, file: BlobRef) -> Option<File> {
         let path = self.path(file.hash);
-        let mut there = File::open(&path).ok()?;
+        let mut handle = File::open(&path).ok()?;
         let mut hasher = blake3::Hasher::new();
-        hasher.update_reader(&mut there).ok()?;
+        hasher.update_reader(&mut handle).ok()?;
         if hasher.finalize() != file.hash.0 {
             log::warn!("{} is damaged, and is deleted", path.display());
             let _ = fs::remove_file(&path);
             return None;
         }
-        there.rewind().ok()?;
-        self.has(file).then_some(there)
+        handle.rewind().ok()?;
+        self.has(file).then_some(handle)
     }
 
-    /// Reads the chunk at offset `from`. The chunk is empty at the end of the blob.
-    pub fn piece(&self, file: KeptFile, from: u64) -> Option<Vec<u8>> {
+    /// Reads the chunk at offset `offset`. The chunk is empty at the end of the blob.
+    pub fn read_chunk(&self, file: BlobRef, offset: u64) -> Option<Vec<u8>> {
         if !self.has(file) {
             return None;
         }
         // A transfer starts at offset 0, so verify the whole blob at that point.
-        let mut there = if from == 0 { self.open(file)? } else { File::open(self.path(file.hash)).ok()? };
-        there.seek(SeekFrom::Start(from)).ok()?;
-        let mut piece = Vec::new();
-        there.take(PIECE_BYTES).read_to_end(&mut piece).ok()?;
-        Some(piece)
+        let mut handle = if offset == 0 { self.open(file)? } else { File::open(self.path(file.hash)).ok()? };
+        handle.seek(SeekFrom::Start(offset)).ok()?;
+        let mut chunk = Vec::new();
+        handle.take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
+        Some(chunk)
     }
 
     /// Starts writing a new blob to a temporary file.
-    pub async fn begin(&self, file: KeptFile) -> Result<Arriving, StoreError> {
+    pub async fn start_write(&self, file: BlobRef) -> Result<BlobWriter, StoreError> {
         let store = self.clone();
-        let begun = tokio::task::spawn_blocking(move || store.create(file)).await;
-        let (path, part) = begun.unwrap_or_else(|ended| Err(self.disk_error(io::Error::other(ended))))?;
-        Ok(Arriving {
+        let result = tokio::task::spawn_blocking(move || store.create_temp_file(file)).await;
+        let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
+        Ok(BlobWriter {
             store: self.clone(),
-            announced: file,
-            part: Part(path),
-            to: tokio::fs::File::from_std(part),
+            expected: file,
+            temp_path: TempFileGuard(path),
+            file: tokio::fs::File::from_std(temp_file),
             hasher: blake3::Hasher::new(),
-            bytes: 0,
+            written: 0,
         })
     }
 
-    fn create(&self, file: KeptFile) -> Result<(PathBuf, File), StoreError> {
-        let error = |source| self.disk_error(source);
-        create_private_directory(&self.directory).map_err(error)?;
-        let disk = statvfs(&self.directory).map_err(|errno| error(errno.into()))?;
+    fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), StoreError> {
+        let disk_error = |source| self.disk_error(source);
+        create_private_directory(&self.directory).map_err(disk_error)?;
+        let disk = statvfs(&self.directory).map_err(|errno| disk_error(errno.into()))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free < self.reserved.saturating_add(file.bytes) {
             return Err(StoreError::Full { free, reserved: self.reserved });
         }
         let path = self.directory.join(format!("{}.{:016x}.part", file.hash, rand::random::<u64>()));
-        let part = File::create_new(&path).map_err(error)?;
+        let temp_file = File::create_new(&path).map_err(disk_error)?;
         // Preallocate, so that concurrent uploads see this space as used. Not all file systems support it.
-        let _ = fallocate(&part, FallocateFlags::KEEP_SIZE, 0, file.bytes.max(1));
-        Ok((path, part))
+        let _ = fallocate(&temp_file, FallocateFlags::KEEP_SIZE, 0, file.bytes.max(1));
+        Ok((path, temp_file))
     }
 
     pub(super) fn disk_error(&self, source: io::Error) -> StoreError {
@@ -111,105 +111,105 @@ impl KeptStore {
 }
 
 /// Writes an incoming blob and verifies its size and hash.
-pub struct Arriving {
-    store: KeptStore,
-    announced: KeptFile,
-    part: Part,
-    to: tokio::fs::File,
+pub struct BlobWriter {
+    store: BlobStore,
+    expected: BlobRef,
+    temp_path: TempFileGuard,
+    file: tokio::fs::File,
     hasher: blake3::Hasher,
-    bytes: u64,
+    written: u64,
 }
 
 /// Deletes a temporary file on drop.
-struct Part(PathBuf);
+struct TempFileGuard(PathBuf);
 
-impl Drop for Part {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         // No effect on a completed blob, which has already been renamed.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-impl Arriving {
+impl BlobWriter {
     /// Appends a chunk.
-    pub async fn add(&mut self, piece: &[u8]) -> Result<(), StoreError> {
-        self.bytes += piece.len() as u64;
-        if self.bytes > self.announced.bytes {
+    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), StoreError> {
+        self.written += chunk.len() as u64;
+        if self.written > self.expected.bytes {
             return Err(StoreError::OtherFile);
         }
-        self.hasher.update(piece);
-        self.to.write_all(piece).await.map_err(|source| self.store.disk_error(source))
+        self.hasher.update(chunk);
+        self.file.write_all(chunk).await.map_err(|source| self.store.disk_error(source))
     }
 
     /// Verifies the blob and renames it into place. The blob is durable when this returns.
     pub async fn finish(mut self) -> Result<(), StoreError> {
-        if self.bytes != self.announced.bytes || self.hasher.finalize() != self.announced.hash.0 {
+        if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(StoreError::OtherFile);
         }
-        let place = self.store.path(self.announced.hash);
-        let Arriving { part, to, store, .. } = &mut self;
-        let named = async {
-            to.flush().await?;
-            to.sync_all().await?;
-            let (from, place) = (part.0.clone(), place);
-            let named = tokio::task::spawn_blocking(move || name(&from, &place)).await;
-            named.map_err(io::Error::other)?
+        let target = self.store.path(self.expected.hash);
+        let BlobWriter { temp_path: part, file, store, .. } = &mut self;
+        let commit = async {
+            file.flush().await?;
+            file.sync_all().await?;
+            let (source, target) = (part.0.clone(), target);
+            let result = tokio::task::spawn_blocking(move || rename_and_sync(&source, &target)).await;
+            result.map_err(io::Error::other)?
         };
-        named.await.map_err(|source| store.disk_error(source))
+        commit.await.map_err(|source| store.disk_error(source))
     }
 }
 
-fn name(part: &Path, place: &Path) -> io::Result<()> {
-    fs::rename(part, place)?;
-    sync_name(place)
+fn rename_and_sync(temp_path: &Path, target: &Path) -> io::Result<()> {
+    fs::rename(temp_path, target)?;
+    sync_parent_directory(target)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn store() -> (tempfile::TempDir, KeptStore) {
+    fn temp_store() -> (tempfile::TempDir, BlobStore) {
         let directory = tempfile::tempdir().unwrap();
-        let store = KeptStore { directory: directory.path().join("kept"), reserved: 0 };
+        let store = BlobStore { directory: directory.path().join("kept"), reserved: 0 };
         (directory, store)
     }
 
-    fn file(content: &[u8]) -> KeptFile {
-        KeptFile { hash: FileHash(*blake3::hash(content).as_bytes()), bytes: content.len() as u64 }
+    fn blob_ref(content: &[u8]) -> BlobRef {
+        BlobRef { hash: FileHash(*blake3::hash(content).as_bytes()), bytes: content.len() as u64 }
     }
 
-    async fn put(store: &KeptStore, file: KeptFile, content: &[u8]) -> Result<(), StoreError> {
-        let mut arriving = store.begin(file).await?;
-        arriving.add(content).await?;
-        arriving.finish().await
+    async fn put(store: &BlobStore, file: BlobRef, content: &[u8]) -> Result<(), StoreError> {
+        let mut writer = store.start_write(file).await?;
+        writer.write_chunk(content).await?;
+        writer.finish().await
     }
 
-    fn count(store: &KeptStore) -> usize {
+    fn file_count(store: &BlobStore) -> usize {
         fs::read_dir(&store.directory).unwrap().count()
     }
 
     #[tokio::test]
-    async fn only_the_announced_file_is_stored() {
-        let (_directory, store) = store();
-        let wanted = file(b"picture");
+    async fn only_matching_content_is_stored() {
+        let (_directory, store) = temp_store();
+        let expected = blob_ref(b"picture");
         for wrong in [&b"picturE"[..], b"pictur", b"pictures"] {
-            assert!(matches!(put(&store, wanted, wrong).await, Err(StoreError::OtherFile)));
+            assert!(matches!(put(&store, expected, wrong).await, Err(StoreError::OtherFile)));
         }
-        assert!(!store.has(wanted) && count(&store) == 0, "nothing half done stays");
-        put(&store, wanted, b"picture").await.unwrap();
-        assert_eq!(store.piece(wanted, 0).as_deref(), Some(&b"picture"[..]));
-        assert_eq!(store.piece(wanted, 7).as_deref(), Some(&b""[..]), "the end");
-        let full = KeptStore { reserved: u64::MAX, ..store };
-        assert!(matches!(put(&full, file(b"other"), b"other").await, Err(StoreError::Full { .. })));
+        assert!(!store.has(expected) && file_count(&store) == 0, "nothing half done stays");
+        put(&store, expected, b"picture").await.unwrap();
+        assert_eq!(store.read_chunk(expected, 0).as_deref(), Some(&b"picture"[..]));
+        assert_eq!(store.read_chunk(expected, 7).as_deref(), Some(&b""[..]), "the end");
+        let full_store = BlobStore { reserved: u64::MAX, ..store };
+        assert!(matches!(put(&full_store, blob_ref(b"other"), b"other").await, Err(StoreError::Full { .. })));
     }
 
     #[tokio::test]
-    async fn a_damaged_file_is_missing_from_then_on() {
-        let (_directory, store) = store();
-        let kept = file(b"picture");
-        put(&store, kept, b"picture").await.unwrap();
-        fs::write(store.path(kept.hash), b"picturE").unwrap();
-        assert!(store.piece(kept, 0).is_none());
-        assert!(!store.has(kept));
+    async fn corrupt_blob_is_deleted_on_read() {
+        let (_directory, store) = temp_store();
+        let blob = blob_ref(b"picture");
+        put(&store, blob, b"picture").await.unwrap();
+        fs::write(store.path(blob.hash), b"picturE").unwrap();
+        assert!(store.read_chunk(blob, 0).is_none());
+        assert!(!store.has(blob));
     }
 }

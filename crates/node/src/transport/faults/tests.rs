@@ -6,30 +6,30 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::Authority;
+use image_cloud_base::config::secrets::CertificateAuthority;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::codec::LIMIT_BYTES;
-use image_cloud_base::protocol::frame::{self, HELLO_LIMIT_BYTES, Hello, Lane, NodeFrame, Welcome};
-use image_cloud_base::protocol::membership::{Introduction, Place};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_base::protocol::frame::{self, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, NodeFrame, RaftLane};
+use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
 use image_cloud_core::failure_detector::ProbeOutcome;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::transport::framing::{FrameReader, encode_frame, write_within};
-use crate::transport::log_position::NoLogs;
-use crate::transport::tls::for_tests::{authority, tls_of};
-use crate::transport::tls::{Accepted, NodeTls};
-use crate::transport::{CallError, Gate, LinkSettings, Links};
+use crate::transport::framing::{FrameReader, encode_frame, write_with_timeout};
+use crate::transport::log_position::EmptyLog;
+use crate::transport::tls::test_util::{new_ca, node_tls};
+use crate::transport::tls::{AuthenticatedStream, NodeTls};
+use crate::transport::{NetworkGate, PeerPool, RpcError, TransportConfig};
 
-const DEADLINE: Duration = Duration::from_secs(10);
-const SHORT: Duration = Duration::from_millis(100);
-const TWO: NodeId = NodeId(2);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
+const PEER: NodeId = NodeId(2);
 
 /// Returns the TLS configuration for a node. All nodes in this file share one CA.
 fn tls(node: u16) -> NodeTls {
-    static AUTHORITY: OnceLock<Authority> = OnceLock::new();
-    tls_of(AUTHORITY.get_or_init(authority), node)
+    static CA: OnceLock<CertificateAuthority> = OnceLock::new();
+    node_tls(CA.get_or_init(new_ca), node)
 }
 
 fn member(node: u16) -> MemberId {
@@ -37,21 +37,21 @@ fn member(node: u16) -> MemberId {
 }
 
 /// A fake node 2 that echoes Raft requests and counts handshakes.
-struct Echo {
+struct EchoServer {
     address: SocketAddr,
-    greeted: Arc<AtomicUsize>,
+    handshakes: Arc<AtomicUsize>,
     _tasks: tokio::task::JoinSet<()>,
 }
 
-fn introduction() -> Introduction {
+fn introduction() -> NodeInfo {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
-    Introduction { member: member(2), place: Place::new(address, address), last_log: LogPosition::default() }
+    NodeInfo { member: member(2), place: MemberAddresses::new(address, address), last_log: LogPosition::default() }
 }
 
-async fn echo() -> Echo {
+async fn spawn_echo_server() -> EchoServer {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, greeted) = (socket.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
-    let (counter, mut tasks) = (greeted.clone(), tokio::task::JoinSet::new());
+    let (address, handshakes) = (socket.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (counter, mut tasks) = (handshakes.clone(), tokio::task::JoinSet::new());
     tasks.spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
         loop {
@@ -59,191 +59,191 @@ async fn echo() -> Echo {
             let counter = counter.clone();
             connections.spawn(async move {
                 // Probes close the connection without sending data.
-                let Ok(Some(Accepted { stream, .. })) = tls(2).accept(stream).await else { return };
+                let Ok(Some(AuthenticatedStream { stream, .. })) = tls(2).accept(stream).await else { return };
                 let (reader, mut writer) = tokio::io::split(stream);
                 let mut reader = FrameReader::new(reader);
-                assert_eq!(reader.preamble().await.unwrap(), Some(Level::OLDEST));
-                let _: Option<Hello> = reader.message(HELLO_LIMIT_BYTES).await.unwrap();
+                assert_eq!(reader.preamble().await.unwrap(), Some(ClusterVersion::OLDEST));
+                let _: Option<Hello> = reader.message(MAX_HANDSHAKE_BYTES).await.unwrap();
                 counter.fetch_add(1, Ordering::Relaxed);
-                let mut answer = frame::preamble(Level::OLDEST).to_vec();
-                answer.extend(encode_frame(&Welcome::Accepted(introduction())).unwrap());
-                write_within(&mut writer, &answer, DEADLINE).await.unwrap();
-                while let Ok(Some(frame)) = reader.message::<NodeFrame>(LIMIT_BYTES).await {
+                let mut response = frame::preamble(ClusterVersion::OLDEST).to_vec();
+                response.extend(encode_frame(&HelloResponse::Accepted(introduction())).unwrap());
+                write_with_timeout(&mut writer, &response, TEST_TIMEOUT).await.unwrap();
+                while let Ok(Some(frame)) = reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await {
                     let NodeFrame::Raft { id, request: response } = frame else { continue };
-                    let answer = encode_frame(&NodeFrame::RaftResponse { id, response }).unwrap();
-                    if write_within(&mut writer, &answer, DEADLINE).await.is_err() {
+                    let response = encode_frame(&NodeFrame::RaftResponse { id, response }).unwrap();
+                    if write_with_timeout(&mut writer, &response, TEST_TIMEOUT).await.is_err() {
                         return;
                     }
                 }
             });
         }
     });
-    Echo { address, greeted, _tasks: tasks }
+    EchoServer { address, handshakes, _tasks: tasks }
 }
 
 /// Opens node 1's connections to node 2 at `address`, with `faults` active from the start.
-fn links(address: SocketAddr, faults: &[LinkFault]) -> (Links, Faults) {
-    let handle = Faults::new([TWO], 7);
+fn open_pool(address: SocketAddr, faults: &[LinkFault]) -> (PeerPool, NetworkFaults) {
+    let handle = NetworkFaults::new([PEER], 7);
     handle.replace(faults).unwrap();
-    let peers = BTreeMap::from([(TWO, address.into())]);
-    let settings =
-        LinkSettings { me: member(1), peers, connect_timeout: DEADLINE, tls: tls(1), logs: Arc::new(NoLogs) };
-    (Links::open(&settings, Gate::default(), handle.clone()), handle)
+    let peers = BTreeMap::from([(PEER, address.into())]);
+    let config =
+        TransportConfig { me: member(1), peers, connect_timeout: TEST_TIMEOUT, tls: tls(1), logs: Arc::new(EmptyLog) };
+    (PeerPool::open(&config, NetworkGate::default(), handle.clone()), handle)
 }
 
 fn cuts() -> [LinkFault; 3] {
-    let none = LinkFault::none(TWO);
+    let no_fault = LinkFault::none(PEER);
     [
-        LinkFault { cut_out: true, ..none },
-        LinkFault { cut_in: true, ..none },
-        LinkFault { cut_in: true, cut_out: true, ..none },
+        LinkFault { cut_out: true, ..no_fault },
+        LinkFault { cut_in: true, ..no_fault },
+        LinkFault { cut_in: true, cut_out: true, ..no_fault },
     ]
 }
 
 /// A request over a link cut in either direction times out instead of being rejected. On heal, pending requests fail
 /// because the connection is closed, and the next connection works.
 #[tokio::test]
-async fn a_request_over_a_cut_link_times_out_or_fails_when_the_link_is_healed() {
-    let echo = echo().await;
-    let (links, faults) = links(echo.address, &[]);
-    let ask = async |limit| links.raft(member(2), Lane::Append, vec![1], limit).await;
-    assert_eq!(ask(DEADLINE).await.unwrap(), [1]);
+async fn request_over_cut_link_times_out_or_fails_on_heal() {
+    let server = spawn_echo_server().await;
+    let (pool, faults) = open_pool(server.address, &[]);
+    let call = async |timeout| pool.raft(member(2), RaftLane::Append, vec![1], timeout).await;
+    assert_eq!(call(TEST_TIMEOUT).await.unwrap(), [1]);
     // Wait for all eagerly opened connections, including this one.
-    let all_greeted = async {
-        while echo.greeted.load(Ordering::Relaxed) < 5 {
+    let all_connected = async {
+        while server.handshakes.load(Ordering::Relaxed) < 5 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, all_greeted).await.expect("five connections are greeted");
+    tokio::time::timeout(TEST_TIMEOUT, all_connected).await.expect("five connections are greeted");
     for cut in cuts() {
         faults.replace(&[cut]).unwrap();
-        let answer = ask(SHORT).await;
-        assert!(matches!(answer, Err(CallError::Timeout(_))), "{cut}: {answer:?}");
+        let response = call(SHORT_TIMEOUT).await;
+        assert!(matches!(response, Err(RpcError::Timeout(_))), "{cut}: {response:?}");
         let heal = async {
-            tokio::time::sleep(SHORT).await;
+            tokio::time::sleep(SHORT_TIMEOUT).await;
             faults.replace(&[]).unwrap();
         };
-        let (answer, ()) = tokio::join!(ask(DEADLINE), heal);
-        assert!(matches!(answer, Err(CallError::Unreachable(_))), "{cut}: {answer:?}");
-        let answered = async { while ask(DEADLINE).await.is_err() {} };
-        tokio::time::timeout(DEADLINE, answered).await.unwrap_or_else(|_| panic!("no answer after {cut}"));
+        let (response, ()) = tokio::join!(call(TEST_TIMEOUT), heal);
+        assert!(matches!(response, Err(RpcError::Unreachable(_))), "{cut}: {response:?}");
+        let retry = async { while call(TEST_TIMEOUT).await.is_err() {} };
+        tokio::time::timeout(TEST_TIMEOUT, retry).await.unwrap_or_else(|_| panic!("no answer after {cut}"));
     }
 }
 
 /// No connection can be opened over a cut link, and no fast failure reveals that the peer is down.
 #[tokio::test]
-async fn over_a_cut_link_every_call_times_out() {
-    let vacant = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let echo = echo().await;
+async fn calls_over_cut_link_time_out() {
+    let closed_port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let server = spawn_echo_server().await;
     for cut in cuts() {
-        for address in [vacant, echo.address] {
-            let (links, _) = links(address, &[cut]);
-            let answer = links.raft(member(2), Lane::Vote, vec![1], SHORT).await;
-            assert!(matches!(answer, Err(CallError::Timeout(_))), "{cut}: {answer:?}");
+        for address in [closed_port, server.address] {
+            let (pool, _) = open_pool(address, &[cut]);
+            let response = pool.raft(member(2), RaftLane::Vote, vec![1], SHORT_TIMEOUT).await;
+            assert!(matches!(response, Err(RpcError::Timeout(_))), "{cut}: {response:?}");
         }
     }
-    assert_eq!(echo.greeted.load(Ordering::Relaxed), 0);
+    assert_eq!(server.handshakes.load(Ordering::Relaxed), 0);
 }
 
 /// The outcome is the same whether or not the peer is listening.
 #[tokio::test]
-async fn over_a_cut_link_a_probe_finds_silence() {
-    let vacant = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let echo = echo().await;
-    for (address, found) in [(vacant, ProbeOutcome::Refused), (echo.address, ProbeOutcome::Connected)] {
-        let (links, faults) = links(address, &[]);
-        assert_eq!(links.probe(TWO, DEADLINE).await, found);
+async fn probe_over_cut_link_times_out() {
+    let closed_port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let server = spawn_echo_server().await;
+    for (address, expected) in [(closed_port, ProbeOutcome::Refused), (server.address, ProbeOutcome::Connected)] {
+        let (pool, faults) = open_pool(address, &[]);
+        assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);
         for cut in cuts() {
             faults.replace(&[cut]).unwrap();
-            assert_eq!(links.probe(TWO, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "{cut}");
+            assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "{cut}");
         }
-        faults.replace(&[LinkFault { delay_ms: 50, ..LinkFault::none(TWO) }]).unwrap();
-        assert_eq!(links.probe(TWO, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "slower than its limit");
-        assert_eq!(links.probe(TWO, DEADLINE).await, found);
+        faults.replace(&[LinkFault { delay_ms: 50, ..LinkFault::none(PEER) }]).unwrap();
+        assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "slower than its limit");
+        assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);
     }
 }
 
 /// A delay adds latency but does not limit the number of concurrent requests.
 #[tokio::test]
-async fn a_delayed_request_arrives_late_and_holds_up_no_other() {
-    let echo = echo().await;
-    let (links, faults) = links(echo.address, &[]);
-    links.raft(member(2), Lane::Append, vec![0], DEADLINE).await.unwrap();
-    faults.replace(&[LinkFault { delay_ms: 200, jitter_ms: 50, ..LinkFault::none(TWO) }]).unwrap();
-    let begun = time::now();
-    let calls = (0..30).map(|number| links.raft(member(2), Lane::Append, vec![number], DEADLINE));
-    let answers = futures::future::join_all(calls).await;
-    let took = time::now().since(begun);
-    for (number, answer) in answers.into_iter().enumerate() {
-        assert_eq!(answer.unwrap(), [number as u8]);
+async fn delayed_requests_do_not_block_each_other() {
+    let server = spawn_echo_server().await;
+    let (pool, faults) = open_pool(server.address, &[]);
+    pool.raft(member(2), RaftLane::Append, vec![0], TEST_TIMEOUT).await.unwrap();
+    faults.replace(&[LinkFault { delay_ms: 200, jitter_ms: 50, ..LinkFault::none(PEER) }]).unwrap();
+    let start = time::now();
+    let calls = (0..30).map(|i| pool.raft(member(2), RaftLane::Append, vec![i], TEST_TIMEOUT));
+    let responses = futures::future::join_all(calls).await;
+    let elapsed = time::now().since(start);
+    for (i, response) in responses.into_iter().enumerate() {
+        assert_eq!(response.unwrap(), [i as u8]);
     }
-    assert!((Duration::from_millis(150)..Duration::from_secs(3)).contains(&took), "{took:?}");
+    assert!((Duration::from_millis(150)..Duration::from_secs(3)).contains(&elapsed), "{elapsed:?}");
 }
 
 /// A lost request or response is retransmitted and arrives late, regardless of its timeout. Only heartbeats are dropped
 /// permanently.
 #[tokio::test]
-async fn over_a_lossy_link_every_request_is_answered() {
-    let echo = echo().await;
-    let (links, _) = links(echo.address, &[LinkFault { loss: 0.3, ..LinkFault::none(TWO) }]);
-    let calls = (0..50).map(|number| links.raft(member(2), Lane::Append, vec![number], DEADLINE));
-    for (number, answer) in futures::future::join_all(calls).await.into_iter().enumerate() {
-        assert_eq!(answer.unwrap(), [number as u8]);
+async fn requests_over_lossy_link_are_retransmitted() {
+    let server = spawn_echo_server().await;
+    let (pool, _) = open_pool(server.address, &[LinkFault { loss: 0.3, ..LinkFault::none(PEER) }]);
+    let calls = (0..50).map(|i| pool.raft(member(2), RaftLane::Append, vec![i], TEST_TIMEOUT));
+    for (i, response) in futures::future::join_all(calls).await.into_iter().enumerate() {
+        assert_eq!(response.unwrap(), [i as u8]);
     }
-    let faults = Faults::new([TWO], 7);
-    faults.replace(&[LinkFault { loss: 0.3, ..LinkFault::none(TWO) }]).unwrap();
-    let mut outlet = Outlet::new(faults, TWO);
-    let passed = (0..1_000).filter(|_| outlet.take_once(vec![1]).is_some()).count();
-    assert!((600..800).contains(&passed) && outlet.delayed.is_empty(), "{passed}");
+    let faults = NetworkFaults::new([PEER], 7);
+    faults.replace(&[LinkFault { loss: 0.3, ..LinkFault::none(PEER) }]).unwrap();
+    let mut injector = FaultInjector::new(faults, PEER);
+    let passed = (0..1_000).filter(|_| injector.submit_once(vec![1]).is_some()).count();
+    assert!((600..800).contains(&passed) && injector.delayed.is_empty(), "{passed}");
 }
 
 /// At 100% loss, the timeout is the sender's only signal.
 #[tokio::test]
-async fn a_lost_request_times_out() {
-    let echo = echo().await;
-    let (links, faults) = links(echo.address, &[LinkFault { loss: 1.0, ..LinkFault::none(TWO) }]);
-    let answer = links.raft(member(2), Lane::Append, vec![1], SHORT).await;
-    assert!(matches!(answer, Err(CallError::Timeout(_))), "{answer:?}");
+async fn request_times_out_under_total_loss() {
+    let server = spawn_echo_server().await;
+    let (pool, faults) = open_pool(server.address, &[LinkFault { loss: 1.0, ..LinkFault::none(PEER) }]);
+    let response = pool.raft(member(2), RaftLane::Append, vec![1], SHORT_TIMEOUT).await;
+    assert!(matches!(response, Err(RpcError::Timeout(_))), "{response:?}");
     faults.replace(&[]).unwrap();
-    assert_eq!(links.raft(member(2), Lane::Append, vec![1], DEADLINE).await.unwrap(), [1]);
+    assert_eq!(pool.raft(member(2), RaftLane::Append, vec![1], TEST_TIMEOUT).await.unwrap(), [1]);
 }
 
 /// Frames stay in order despite jitter, even when the delay is removed. Frames in flight when the link is cut are lost.
 #[tokio::test]
-async fn frames_keep_their_order_and_a_cut_drops_delayed_ones() {
-    let faults = Faults::new([TWO], 7);
-    let mut outlet = Outlet::new(faults.clone(), TWO);
-    assert_eq!(outlet.take(vec![0]), Some(vec![0]));
-    faults.replace(&[LinkFault { delay_ms: 10, jitter_ms: 10, ..LinkFault::none(TWO) }]).unwrap();
-    for number in 1..50 {
-        assert_eq!(outlet.take(vec![number]), None);
+async fn delayed_frames_stay_ordered_and_are_dropped_on_cut() {
+    let faults = NetworkFaults::new([PEER], 7);
+    let mut injector = FaultInjector::new(faults.clone(), PEER);
+    assert_eq!(injector.submit(vec![0]), Some(vec![0]));
+    faults.replace(&[LinkFault { delay_ms: 10, jitter_ms: 10, ..LinkFault::none(PEER) }]).unwrap();
+    for i in 1..50 {
+        assert_eq!(injector.submit(vec![i]), None);
     }
     faults.replace(&[]).unwrap();
-    assert_eq!(outlet.take(vec![50]), None, "it must not overtake the others");
-    for number in 1..=50 {
-        assert_eq!(outlet.due().await, [number]);
+    assert_eq!(injector.submit(vec![50]), None, "it must not overtake the others");
+    for i in 1..=50 {
+        assert_eq!(injector.next_delayed().await, [i]);
     }
-    assert_eq!(outlet.take(vec![51]), Some(vec![51]));
+    assert_eq!(injector.submit(vec![51]), Some(vec![51]));
 
-    faults.replace(&[LinkFault { delay_ms: 5, ..LinkFault::none(TWO) }]).unwrap();
-    assert_eq!(outlet.take(vec![52]), None);
-    faults.replace(&[LinkFault { cut_out: true, ..LinkFault::none(TWO) }]).unwrap();
-    assert!(tokio::time::timeout(Duration::from_millis(50), outlet.due()).await.is_err());
+    faults.replace(&[LinkFault { delay_ms: 5, ..LinkFault::none(PEER) }]).unwrap();
+    assert_eq!(injector.submit(vec![52]), None);
+    faults.replace(&[LinkFault { cut_out: true, ..LinkFault::none(PEER) }]).unwrap();
+    assert!(tokio::time::timeout(Duration::from_millis(50), injector.next_delayed()).await.is_err());
 }
 
 /// The delay queue is bounded by both frame count and total size.
 #[tokio::test]
 async fn delayed_frames_are_bounded() {
-    let faults = Faults::new([TWO], 7);
-    faults.replace(&[LinkFault { delay_ms: 10_000, ..LinkFault::none(TWO) }]).unwrap();
-    let mut outlet = Outlet::new(faults, TWO);
-    for _ in 0..2 * DELAYED_FRAMES {
-        assert_eq!(outlet.take(vec![1]), None);
+    let faults = NetworkFaults::new([PEER], 7);
+    faults.replace(&[LinkFault { delay_ms: 10_000, ..LinkFault::none(PEER) }]).unwrap();
+    let mut injector = FaultInjector::new(faults, PEER);
+    for _ in 0..2 * MAX_DELAYED_FRAMES {
+        assert_eq!(injector.submit(vec![1]), None);
     }
-    assert_eq!(outlet.delayed.len(), DELAYED_FRAMES);
-    outlet.clear();
-    for _ in 0..4 * DELAYED_BYTES / LIMIT_BYTES {
-        outlet.take(vec![0; LIMIT_BYTES]);
+    assert_eq!(injector.delayed.len(), MAX_DELAYED_FRAMES);
+    injector.clear();
+    for _ in 0..4 * MAX_DELAYED_BYTES / MAX_MESSAGE_BYTES {
+        injector.submit(vec![0; MAX_MESSAGE_BYTES]);
     }
-    assert_eq!(outlet.bytes, DELAYED_BYTES, "the largest frames pass, two at a time");
+    assert_eq!(injector.delayed_bytes, MAX_DELAYED_BYTES, "the largest frames pass, two at a time");
 }

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::{Authority, Validity};
+use image_cloud_base::config::secrets::{CertificateAuthority, Validity};
 use image_cloud_base::id::{Incarnation, Load, LogPosition, Term};
-use image_cloud_base::protocol::blobs::{KeptRequest, KeptResponse};
-use image_cloud_base::protocol::cluster_version::Level;
-use image_cloud_base::protocol::frame::Lane;
+use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::frame::RaftLane;
 use image_cloud_base::protocol::network_faults::LinkFault;
 use image_cloud_base::protocol::status::NodeState;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,24 +20,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::transport::dial::{Connection, DialError, Target, dial};
-use crate::transport::log_position::NoLogs;
-use crate::transport::tls::for_tests::{authority, now_s, tls_of, tls_valid};
+use crate::transport::dial::{Connection, DialError, DialTarget, dial};
+use crate::transport::log_position::EmptyLog;
+use crate::transport::tls::test_util::{new_ca, node_tls, node_tls_with_validity, now_secs};
 use crate::transport::tls::{HandshakeError, TlsFault};
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handler that forwards inbound events to the test.
 struct EventRecorder(mpsc::UnboundedSender<String>);
 
 impl EventRecorder {
-    fn record(&self, what: String) {
+    fn record(&self, event: String) {
         // The test may already have finished.
-        let _ = self.0.send(what);
+        let _ = self.0.send(event);
     }
 }
 
-impl Inbound for EventRecorder {
+impl PeerMessageHandler for EventRecorder {
     fn heartbeat(&self, heartbeat: Heartbeat) {
         self.record(format!("heartbeat {}", heartbeat.sequence));
     }
@@ -62,17 +62,17 @@ impl Inbound for EventRecorder {
         request
     }
 
-    async fn kept(&self, _: MemberId, _: KeptRequest) -> KeptResponse {
-        KeptResponse::Missing
+    async fn kept(&self, _: MemberId, _: BlobRequest) -> BlobResponse {
+        BlobResponse::Missing
     }
 }
 
-struct Served {
+struct TestServer {
     address: SocketAddr,
-    faults: Faults,
+    faults: NetworkFaults,
     membership: watch::Sender<Membership>,
     /// The CA that issues certificates for the connecting nodes.
-    authority: Authority,
+    ca: CertificateAuthority,
     events: mpsc::UnboundedReceiver<String>,
     _task: tokio::task::JoinSet<()>,
 }
@@ -81,80 +81,80 @@ fn member(node: u16) -> MemberId {
     MemberId { node: NodeId(node), incarnation: Incarnation(7) }
 }
 
-fn place(node: u16) -> Place {
+fn addresses(node: u16) -> MemberAddresses {
     let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-    Place::new(address(8000 + node), address(9000 + node))
+    MemberAddresses::new(address(8000 + node), address(9000 + node))
 }
 
-fn introduction() -> Introduction {
-    Introduction { member: member(1), place: place(1), last_log: LogPosition::default() }
+fn introduction() -> NodeInfo {
+    NodeInfo { member: member(1), place: addresses(1), last_log: LogPosition::default() }
 }
 
-async fn serve_node_1(connections: usize) -> Served {
-    serve_within(DEADLINE, connections).await
+async fn start_server(max_connections: usize) -> TestServer {
+    start_server_with_timeout(TEST_TIMEOUT, max_connections).await
 }
 
 /// Starts a listener for node 1 with the given handshake timeout.
-async fn serve_within(greeting_timeout: Duration, connections: usize) -> Served {
+async fn start_server_with_timeout(handshake_timeout: Duration, max_connections: usize) -> TestServer {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
-    let authority = authority();
+    let ca = new_ca();
     let (membership, memberships) = watch::channel(Membership::default());
-    let settings = ListenerSettings {
+    let config = ListenerConfig {
         me: member(1),
-        place: place(1),
+        place: addresses(1),
         nodes: vec![NodeId(1), NodeId(2), NodeId(3)],
         membership: memberships,
         own_status: watch::Sender::default().subscribe(),
-        logs: Arc::new(NoLogs),
-        connections,
-        greeting_timeout,
-        tls: tls_of(&authority, 1),
+        logs: Arc::new(EmptyLog),
+        connections: max_connections,
+        greeting_timeout: handshake_timeout,
+        tls: node_tls(&ca, 1),
     };
     let (sender, events) = mpsc::unbounded_channel();
     let mut task = tokio::task::JoinSet::new();
-    let faults = Faults::new([NodeId(2), NodeId(3)], 1);
-    task.spawn(serve(socket, settings, Gate::default(), faults.clone(), Arc::new(EventRecorder(sender))));
-    Served { address, faults, membership, authority, events, _task: task }
+    let faults = NetworkFaults::new([NodeId(2), NodeId(3)], 1);
+    task.spawn(serve(socket, config, NetworkGate::default(), faults.clone(), Arc::new(EventRecorder(sender))));
+    TestServer { address, faults, membership, ca, events, _task: task }
 }
 
-impl Served {
+impl TestServer {
     async fn next_event(&mut self) -> String {
-        tokio::time::timeout(DEADLINE, self.events.recv()).await.expect("something arrives").unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, self.events.recv()).await.expect("something arrives").unwrap()
     }
 
     async fn expect_no_event(&mut self) {
-        assert_eq!(nothing_of(async || self.events.recv().await).await, None);
+        assert_eq!(poll_briefly(async || self.events.recv().await).await, None);
     }
 }
 
-impl Served {
+impl TestServer {
     /// Opens a TLS connection as node 2 and sends `bytes`.
-    async fn secured(&self, bytes: &[u8]) -> PeerStream {
+    async fn connect_tls(&self, bytes: &[u8]) -> PeerStream {
         let stream = TcpStream::connect(self.address).await.unwrap();
-        let mut stream = tls_of(&self.authority, 2).connect(NodeId(1), stream).await.unwrap();
+        let mut stream = node_tls(&self.ca, 2).connect(NodeId(1), stream).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         stream.flush().await.unwrap();
         stream
     }
 
-    async fn greeted(&self, purpose: Purpose) -> PeerStream {
-        let mut stream = self.secured(&hello(1, purpose)).await;
-        let mut answer = frame::preamble(Level::OLDEST).to_vec();
-        answer.extend(encode_frame(&Welcome::Accepted(introduction())).unwrap());
-        let mut read = vec![0; answer.len()];
-        stream.read_exact(&mut read).await.unwrap();
-        assert_eq!(read, answer);
+    async fn connect_with_handshake(&self, purpose: ConnectionKind) -> PeerStream {
+        let mut stream = self.connect_tls(&encode_hello(1, purpose)).await;
+        let mut expected = frame::preamble(ClusterVersion::OLDEST).to_vec();
+        expected.extend(encode_frame(&HelloResponse::Accepted(introduction())).unwrap());
+        let mut actual = vec![0; expected.len()];
+        stream.read_exact(&mut actual).await.unwrap();
+        assert_eq!(actual, expected);
         stream
     }
 
     /// Dials node `to` with the given credentials, claiming to be node `from`.
     async fn dial(&self, tls: &NodeTls, from: u16, to: u16) -> Result<Connection, DialError> {
-        self.dial_as(tls, member(from), to, None, Purpose::Control).await
+        self.dial_as(tls, member(from), to, None, ConnectionKind::Control).await
     }
 
-    fn target(&self) -> Target {
-        Target { node: NodeId(1), incarnation: None, address: self.address.into(), level: Level::OLDEST }
+    fn target(&self) -> DialTarget {
+        DialTarget { node: NodeId(1), incarnation: None, address: self.address.into(), level: ClusterVersion::OLDEST }
     }
 
     async fn dial_as(
@@ -163,34 +163,36 @@ impl Served {
         from: MemberId,
         to: u16,
         incarnation: Option<Incarnation>,
-        purpose: Purpose,
+        purpose: ConnectionKind,
     ) -> Result<Connection, DialError> {
-        let target = Target { node: NodeId(to), incarnation, address: self.address.into(), level: Level::OLDEST };
-        dial(tls, from, target, purpose, DEADLINE, NoLogs.end()).await
+        let target =
+            DialTarget { node: NodeId(to), incarnation, address: self.address.into(), level: ClusterVersion::OLDEST };
+        dial(tls, from, target, purpose, TEST_TIMEOUT, EmptyLog.end()).await
     }
 }
 
 /// Polls `next` for a short period, to check that nothing arrives. Many short waits are used instead of one long one,
 /// so that the listener gets scheduled even if timers fire late.
-async fn nothing_of<T>(mut next: impl AsyncFnMut() -> T) -> Option<T> {
+async fn poll_briefly<T>(mut next: impl AsyncFnMut() -> T) -> Option<T> {
     for _ in 0..20 {
-        if let Ok(came) = tokio::time::timeout(Duration::from_millis(5), next()).await {
-            return Some(came);
+        if let Ok(value) = tokio::time::timeout(Duration::from_millis(5), next()).await {
+            return Some(value);
         }
     }
     None
 }
 
 /// Reads until the listener closes the connection.
-async fn until_closed(mut stream: impl AsyncRead + Unpin) -> Vec<u8> {
-    let mut answer = Vec::new();
-    let read = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut answer)).await.expect("the node closes it");
+async fn read_until_closed(mut stream: impl AsyncRead + Unpin) -> Vec<u8> {
+    let mut response = Vec::new();
+    let result =
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("the node closes it");
     // A reset also counts as closed.
-    let _ = read;
-    answer
+    let _ = result;
+    response
 }
 
-async fn raw(address: SocketAddr, bytes: &[u8]) -> TcpStream {
+async fn connect_raw(address: SocketAddr, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     stream
@@ -201,8 +203,8 @@ async fn send(stream: &mut PeerStream, message: &NodeFrame) {
     stream.flush().await.unwrap();
 }
 
-fn hello(to: u16, purpose: Purpose) -> Vec<u8> {
-    let mut bytes = frame::preamble(Level::OLDEST).to_vec();
+fn encode_hello(to: u16, purpose: ConnectionKind) -> Vec<u8> {
+    let mut bytes = frame::preamble(ClusterVersion::OLDEST).to_vec();
     let hello = Hello {
         member: member(2),
         to: NodeId(to),
@@ -232,27 +234,27 @@ fn heartbeat(node: u16, sequence: u64) -> NodeFrame {
 }
 
 #[tokio::test]
-async fn a_foreign_protocol_is_closed_without_an_answer() {
-    let served = serve_node_1(8).await;
-    let request = raw(served.address, b"GET /api/v1/status HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    assert_eq!(until_closed(request).await, b"");
+async fn foreign_protocol_is_closed_without_response() {
+    let server = start_server(8).await;
+    let request = connect_raw(server.address, b"GET /api/v1/status HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    assert_eq!(read_until_closed(request).await, b"");
 }
 
 #[tokio::test]
-async fn a_caller_of_another_version_is_told_the_version_of_this_node() {
-    let served = serve_node_1(8).await;
-    let other = served.secured(b"ICNP\x00\x63").await;
-    assert_eq!(until_closed(other).await, frame::preamble(Level::OLDEST));
+async fn version_mismatch_returns_local_version() {
+    let server = start_server(8).await;
+    let other = server.connect_tls(b"ICNP\x00\x63").await;
+    assert_eq!(read_until_closed(other).await, frame::preamble(ClusterVersion::OLDEST));
 }
 
 #[tokio::test]
-async fn a_silent_or_very_slow_caller_is_disconnected_at_the_deadline() {
-    let served = serve_within(Duration::from_millis(300), 8).await;
-    assert_eq!(until_closed(TcpStream::connect(served.address).await.unwrap()).await, b"");
+async fn idle_or_slow_handshake_times_out() {
+    let server = start_server_with_timeout(Duration::from_millis(300), 8).await;
+    assert_eq!(read_until_closed(TcpStream::connect(server.address).await.unwrap()).await, b"");
 
-    let mut dripping = TcpStream::connect(served.address).await.unwrap();
-    let (mut reader, mut writer) = dripping.split();
-    let drip = async {
+    let mut slow_stream = TcpStream::connect(server.address).await.unwrap();
+    let (mut reader, mut writer) = slow_stream.split();
+    let trickle = async {
         // Trickle the start of a TLS handshake without ever completing it.
         for byte in [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3].into_iter().cycle() {
             if writer.write_all(&[byte]).await.is_err() {
@@ -261,106 +263,115 @@ async fn a_silent_or_very_slow_caller_is_disconnected_at_the_deadline() {
             tokio::time::sleep(Duration::from_millis(60)).await;
         }
     };
-    let closed = async { while matches!(reader.read(&mut [0; 8]).await, Ok(read) if read > 0) {} };
+    let closed = async { while matches!(reader.read(&mut [0; 8]).await, Ok(n) if n > 0) {} };
     tokio::select! {
-        () = drip => {}
+        () = trickle => {}
         () = closed => {}
-        () = tokio::time::sleep(DEADLINE) => panic!("it is still open"),
+        () = tokio::time::sleep(TEST_TIMEOUT) => panic!("it is still open"),
     }
 }
 
 #[tokio::test]
-async fn a_frame_is_refused_for_its_announced_length_alone() {
-    let served = serve_node_1(8).await;
+async fn oversized_length_prefix_is_rejected() {
+    let server = start_server(8).await;
     // The limit is small during the handshake.
-    let mut greeting = frame::preamble(Level::OLDEST).to_vec();
-    greeting.extend(1000u32.to_be_bytes());
-    assert_eq!(until_closed(served.secured(&greeting).await).await, b"");
+    let mut handshake = frame::preamble(ClusterVersion::OLDEST).to_vec();
+    handshake.extend(1000u32.to_be_bytes());
+    assert_eq!(read_until_closed(server.connect_tls(&handshake).await).await, b"");
     // After the handshake the limit is 1 MiB. The announced payload is never sent.
-    let mut stream = served.greeted(Purpose::Control).await;
+    let mut stream = server.connect_with_handshake(ConnectionKind::Control).await;
     stream.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
     stream.flush().await.unwrap();
-    assert_eq!(until_closed(stream).await, b"");
+    assert_eq!(read_until_closed(stream).await, b"");
 }
 
 #[tokio::test]
-async fn malformed_and_misplaced_messages_end_the_connection() {
-    let served = serve_node_1(8).await;
-    let mut nonsense = served.greeted(Purpose::Control).await;
-    nonsense.write_all(&[0, 0, 0, 2, 250, 250]).await.unwrap();
-    nonsense.flush().await.unwrap();
-    assert_eq!(until_closed(nonsense).await, b"");
+async fn malformed_or_unexpected_frames_close_connection() {
+    let server = start_server(8).await;
+    let mut malformed = server.connect_with_handshake(ConnectionKind::Control).await;
+    malformed.write_all(&[0, 0, 0, 2, 250, 250]).await.unwrap();
+    malformed.flush().await.unwrap();
+    assert_eq!(read_until_closed(malformed).await, b"");
 
     for (purpose, message) in [
-        (Purpose::Control, heartbeat(2, 1)),
-        (Purpose::Raft(Lane::Vote), heartbeat(2, 1)),
-        (Purpose::Heartbeat, NodeFrame::Raft { id: 1, request: Opaque(vec![1]) }),
+        (ConnectionKind::Control, heartbeat(2, 1)),
+        (ConnectionKind::Raft(RaftLane::Vote), heartbeat(2, 1)),
+        (ConnectionKind::Heartbeat, NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }),
         // A heartbeat that impersonates another node.
-        (Purpose::Heartbeat, heartbeat(3, 1)),
+        (ConnectionKind::Heartbeat, heartbeat(3, 1)),
     ] {
-        let mut stream = served.greeted(purpose).await;
+        let mut stream = server.connect_with_handshake(purpose).await;
         send(&mut stream, &message).await;
-        assert_eq!(until_closed(stream).await, b"", "{message:?} on {purpose}");
+        assert_eq!(read_until_closed(stream).await, b"", "{message:?} on {purpose}");
     }
 }
 
 #[tokio::test]
-async fn a_refused_caller_is_told_why() {
-    let served = serve_node_1(8).await;
-    let call = async |from: u16, certified: u16| match served.dial(&tls_of(&served.authority, certified), from, 1).await
-    {
-        Err(DialError::Unwelcome { refusal, .. }) => refusal,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(call(9, 9).await, Refusal::UnknownNode { here: NodeId(1), caller: NodeId(9) });
-    assert_eq!(call(1, 1).await, Refusal::SameNode { node: NodeId(1) });
+async fn rejected_peer_receives_reason() {
+    let server = start_server(8).await;
+    let call =
+        async |from: u16, certified_id: u16| match server.dial(&node_tls(&server.ca, certified_id), from, 1).await {
+            Err(DialError::Unwelcome { refusal: rejection, .. }) => rejection,
+            other => panic!("{other:?}"),
+        };
+    assert_eq!(call(9, 9).await, HandshakeRejection::UnknownNode { here: NodeId(1), caller: NodeId(9) });
+    assert_eq!(call(1, 1).await, HandshakeRejection::SameNode { node: NodeId(1) });
     // Use the certificate of another node in the same cluster.
-    assert_eq!(call(3, 2).await, Refusal::NotCertified { claimed: NodeId(3), certified: NodeId(2) });
+    assert_eq!(call(3, 2).await, HandshakeRejection::NotCertified { claimed: NodeId(3), certified: NodeId(2) });
 }
 
 /// A removed node is notified of its removal and its open connection is closed. Connections addressed to another
-/// incarnation are rejected. Raft and `Purpose::Admission` connections are accepted from any node of the cluster that
+/// incarnation are rejected. Raft and `ConnectionKind::Admission` connections are accepted from any node of the cluster that
 /// has not been removed.
 #[tokio::test]
-async fn only_members_are_let_in_once_there_is_a_membership() {
-    let served = serve_node_1(16).await;
-    let incarnation = |node, incarnation| MemberId { node: NodeId(node), incarnation: Incarnation(incarnation) };
-    let call = async |from: MemberId, incarnations: Option<u64>, purpose| {
-        let tls = tls_of(&served.authority, from.node.0);
-        match served.dial_as(&tls, from, 1, incarnations.map(Incarnation), purpose).await {
-            Err(DialError::Unwelcome { refusal, .. }) => Err(refusal),
+async fn only_members_are_admitted_once_membership_exists() {
+    let server = start_server(16).await;
+    let member_with = |node, member_with| MemberId { node: NodeId(node), incarnation: Incarnation(member_with) };
+    let call = async |from: MemberId, expected_incarnation: Option<u64>, purpose| {
+        let tls = node_tls(&server.ca, from.node.0);
+        match server.dial_as(&tls, from, 1, expected_incarnation.map(Incarnation), purpose).await {
+            Err(DialError::Unwelcome { refusal: rejection, .. }) => Err(rejection),
             other => Ok(other.unwrap()),
         }
     };
-    let before = call(member(3), None, Purpose::Control).await.unwrap();
-    let places = [(member(1), place(1)), (member(2), place(2))].into();
+    let existing = call(member(3), None, ConnectionKind::Control).await.unwrap();
+    let addresses = [(member(1), addresses(1)), (member(2), addresses(2))].into();
     let removed = [member(3)].into();
-    served.membership.send_replace(Membership { places, removed, log_length: 5, ..Membership::default() });
-    let Connection { mut reader, .. } = before;
-    assert!(!matches!(reader.message::<NodeFrame>(LIMIT_BYTES).await, Ok(Some(_))), "it is closed");
+    server.membership.send_replace(Membership { places: addresses, removed, log_length: 5, ..Membership::default() });
+    let Connection { mut reader, .. } = existing;
+    assert!(!matches!(reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await, Ok(Some(_))), "it is closed");
 
-    for purpose in [Purpose::Control, Purpose::Heartbeat, Purpose::Raft(Lane::Vote), Purpose::Admission] {
-        let refused = call(member(3), None, purpose).await.err();
-        assert_eq!(refused, Some(Refusal::Removed { caller: member(3) }), "{purpose}");
+    for purpose in [
+        ConnectionKind::Control,
+        ConnectionKind::Heartbeat,
+        ConnectionKind::Raft(RaftLane::Vote),
+        ConnectionKind::Admission,
+    ] {
+        let rejection = call(member(3), None, purpose).await.err();
+        assert_eq!(rejection, Some(HandshakeRejection::Removed { caller: member(3) }), "{purpose}");
         assert!(call(member(2), Some(7), purpose).await.is_ok(), "{purpose}");
         let other = call(member(2), Some(8), purpose).await.err();
-        assert_eq!(other, Some(Refusal::AnotherIncarnation { asked: incarnation(1, 8), here: member(1) }), "{purpose}");
+        assert_eq!(
+            other,
+            Some(HandshakeRejection::AnotherIncarnation { asked: member_with(1, 8), here: member(1) }),
+            "{purpose}"
+        );
     }
-    for stranger in [incarnation(2, 9), incarnation(4, 7), incarnation(1, 9)] {
-        for purpose in [Purpose::Control, Purpose::Heartbeat] {
-            let refused = call(stranger, None, purpose).await.err();
-            assert_eq!(refused, Some(Refusal::NotAMember { caller: stranger }), "{purpose}");
+    for non_member in [member_with(2, 9), member_with(4, 7), member_with(1, 9)] {
+        for purpose in [ConnectionKind::Control, ConnectionKind::Heartbeat] {
+            let rejection = call(non_member, None, purpose).await.err();
+            assert_eq!(rejection, Some(HandshakeRejection::NotAMember { caller: non_member }), "{purpose}");
         }
-        for purpose in [Purpose::Raft(Lane::Append), Purpose::Admission] {
-            assert!(call(stranger, None, purpose).await.is_ok(), "{stranger} {purpose}");
+        for purpose in [ConnectionKind::Raft(RaftLane::Append), ConnectionKind::Admission] {
+            assert!(call(non_member, None, purpose).await.is_ok(), "{non_member} {purpose}");
         }
     }
-    assert_eq!(call(member(2), None, Purpose::Admission).await.unwrap().introduction, introduction());
+    assert_eq!(call(member(2), None, ConnectionKind::Admission).await.unwrap().introduction, introduction());
 }
 
 /// Dials and returns the TLS fault, regardless of which side rejected the other's certificate.
-async fn fault_of(served: &Served, tls: &NodeTls, to: u16) -> TlsFault {
-    match served.dial(tls, 2, to).await {
+async fn dial_fault(server: &TestServer, tls: &NodeTls, to: u16) -> TlsFault {
+    match server.dial(tls, 2, to).await {
         Err(error @ DialError::Wire { .. }) => {
             assert!(error.is_misconfiguration(), "{error}");
             let DialError::Wire { error: WireError::Tls(fault), .. } = error else { panic!("{error}") };
@@ -372,72 +383,79 @@ async fn fault_of(served: &Served, tls: &NodeTls, to: u16) -> TlsFault {
 
 /// The dialer accepts only the node it intended to reach.
 #[tokio::test]
-async fn the_dialler_recognises_another_node_and_another_cluster() {
-    let served = serve_node_1(8).await;
-    assert_eq!(fault_of(&served, &tls_of(&served.authority, 2), 3).await, TlsFault::OtherNode(NodeId(1)));
-    let other = authority();
-    let (theirs, ours) = (served.authority.cluster().to_owned(), other.cluster().to_owned());
-    assert_eq!(fault_of(&served, &tls_of(&other, 2), 1).await, TlsFault::OtherCluster { theirs, ours });
+async fn dialer_detects_wrong_node_and_wrong_cluster() {
+    let server = start_server(8).await;
+    assert_eq!(dial_fault(&server, &node_tls(&server.ca, 2), 3).await, TlsFault::OtherNode(NodeId(1)));
+    let other_ca = new_ca();
+    let (peer_cluster, local_cluster) = (server.ca.cluster().to_owned(), other_ca.cluster().to_owned());
+    assert_eq!(
+        dial_fault(&server, &node_tls(&other_ca, 2), 1).await,
+        TlsFault::OtherCluster { theirs: peer_cluster, ours: local_cluster }
+    );
 }
 
 #[tokio::test]
-async fn an_expired_and_a_future_certificate_are_refused_on_both_sides() {
-    let served = serve_node_1(8).await;
-    let now = now_s();
-    let expired = tls_valid(&served.authority, 2, Validity { from_s: now - 200, until_s: now - 100 });
-    assert_eq!(fault_of(&served, &expired, 1).await, TlsFault::RefusesUs("CertificateExpired".to_owned()));
-    let future = tls_valid(&served.authority, 2, Validity { from_s: now + 1000, until_s: now + 2000 });
-    assert!(matches!(fault_of(&served, &future, 1).await, TlsFault::RefusesUs(_)));
+async fn expired_and_not_yet_valid_certificates_are_rejected() {
+    let server = start_server(8).await;
+    let now = now_secs();
+    let expired = node_tls_with_validity(&server.ca, 2, Validity { from_s: now - 200, until_s: now - 100 });
+    assert_eq!(dial_fault(&server, &expired, 1).await, TlsFault::RefusesUs("CertificateExpired".to_owned()));
+    let not_yet_valid = node_tls_with_validity(&server.ca, 2, Validity { from_s: now + 1000, until_s: now + 2000 });
+    assert!(matches!(dial_fault(&server, &not_yet_valid, 1).await, TlsFault::RefusesUs(_)));
 }
 
 /// Uses a client that skips verification, because a real dialer would abort before triggering some of these errors.
 #[tokio::test]
-async fn the_listener_reports_what_is_wrong_with_a_certificate() {
-    let (ours, other) = (authority(), authority());
-    let now = now_s();
+async fn listener_reports_specific_certificate_errors() {
+    let (ca, other_ca) = (new_ca(), new_ca());
+    let now = now_secs();
     let expired = Validity { from_s: now - 200, until_s: now - 100 };
-    let stranger = rcgen::generate_simple_self_signed(["node.example".to_owned()]).unwrap();
-    let stranger = (stranger.cert.pem(), stranger.signing_key.serialize_pem());
-    let issued = |authority: &Authority, valid| {
-        let issued = authority.issue(NodeId(2), &[], valid).unwrap();
+    let self_signed = rcgen::generate_simple_self_signed(["node.example".to_owned()]).unwrap();
+    let self_signed = (self_signed.cert.pem(), self_signed.signing_key.serialize_pem());
+    let issue = |ca: &CertificateAuthority, validity| {
+        let issued = ca.issue(NodeId(2), &[], validity).unwrap();
         (issued.certificate_pem, issued.key_pem)
     };
-    let (theirs, ours_name) = (other.cluster().to_owned(), ours.cluster().to_owned());
-    for (shown, expected) in [
-        (Some(stranger), TlsFault::Stranger),
-        (Some(issued(&other, Validity::of_node(now))), TlsFault::OtherCluster { theirs, ours: ours_name }),
-        (Some(issued(&ours, expired)), TlsFault::Expired),
+    let (peer_cluster, local_cluster) = (other_ca.cluster().to_owned(), ca.cluster().to_owned());
+    for (client_cert, expected) in [
+        (Some(self_signed), TlsFault::Stranger),
+        (
+            Some(issue(&other_ca, Validity::for_node(now))),
+            TlsFault::OtherCluster { theirs: peer_cluster, ours: local_cluster },
+        ),
+        (Some(issue(&ca, expired)), TlsFault::Expired),
         (None, TlsFault::NoCertificate),
     ] {
-        assert_eq!(fault_found_by_listener(&tls_of(&ours, 1), shown).await, expected);
+        assert_eq!(accept_fault(&node_tls(&ca, 1), client_cert).await, expected);
     }
 }
 
 /// Connects a client that skips server verification and returns the fault that the listener reports.
-async fn fault_found_by_listener(tls: &NodeTls, shown: Option<(String, String)>) -> TlsFault {
+async fn accept_fault(tls: &NodeTls, client_cert: Option<(String, String)>) -> TlsFault {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
-    let caller = tokio::spawn(async move {
+    let client = tokio::spawn(async move {
         let stream = TcpStream::connect(address).await.unwrap();
         let name = "anybody.example".try_into().unwrap();
-        let stream = tokio_rustls::TlsConnector::from(Arc::new(credulous(shown))).connect(name, stream).await;
+        let stream =
+            tokio_rustls::TlsConnector::from(Arc::new(insecure_client_config(client_cert))).connect(name, stream).await;
         if let Ok(mut stream) = stream {
             let _ = stream.read_u8().await;
         }
     });
     let (stream, _) = socket.accept().await.unwrap();
-    let refused = tls.accept(stream).await.err().expect("it is refused");
-    let HandshakeError::Fault(fault) = refused.why else { panic!("{}", refused.why) };
-    caller.abort();
+    let rejected = tls.accept(stream).await.err().expect("it is refused");
+    let HandshakeError::Fault(fault) = rejected.why else { panic!("{}", rejected.why) };
+    client.abort();
     fault
 }
 
 /// Builds a client configuration that accepts any server certificate.
-fn credulous(shown: Option<(String, String)>) -> rustls::ClientConfig {
+fn insecure_client_config(client_cert: Option<(String, String)>) -> rustls::ClientConfig {
     #[derive(Debug)]
-    struct Anybody;
+    struct NoVerifier;
 
-    impl ServerCertVerifier for Anybody {
+    impl ServerCertVerifier for NoVerifier {
         fn verify_server_cert(
             &self,
             _: &CertificateDer<'_>,
@@ -474,8 +492,8 @@ fn credulous(shown: Option<(String, String)>) -> rustls::ClientConfig {
 
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody));
-    match shown {
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerifier));
+    match client_cert {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
             let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
@@ -488,91 +506,89 @@ fn credulous(shown: Option<(String, String)>) -> rustls::ClientConfig {
 /// How the proxy tampers with the client's data.
 #[derive(Clone, Copy, Debug)]
 enum Tampering {
-    Nothing,
-    FlipsABit,
-    SendsThemTwice,
+    Passthrough,
+    FlipBit,
+    Replay,
 }
 
 /// Connects as node 2 through a man-in-the-middle proxy. The proxy passes the handshake through unchanged and tampers
 /// with one chunk after the returned sender fires.
-async fn through_man_in_the_middle(served: &Served, what: Tampering) -> (Connection, oneshot::Sender<()>) {
+async fn connect_via_proxy(server: &TestServer, tampering: Tampering) -> (Connection, oneshot::Sender<()>) {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, behind) = (socket.local_addr().unwrap(), served.address);
-    let (begin, mut begun) = oneshot::channel();
+    let (address, upstream) = (socket.local_addr().unwrap(), server.address);
+    let (trigger, mut trigger_rx) = oneshot::channel();
     tokio::spawn(async move {
-        let (caller, _) = socket.accept().await.unwrap();
-        let node = TcpStream::connect(behind).await.unwrap();
-        let (mut from_caller, mut to_caller) = caller.into_split();
+        let (client, _) = socket.accept().await.unwrap();
+        let node = TcpStream::connect(upstream).await.unwrap();
+        let (mut from_client, mut to_client) = client.into_split();
         let (mut from_node, mut to_node) = node.into_split();
-        tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_caller).await });
-        let mut piece = [0; 4096];
-        let mut done = false;
-        while let Ok(read @ 1..) = from_caller.read(&mut piece).await {
-            let acts = !done && begun.try_recv().is_ok();
-            done |= acts;
-            if acts && matches!(what, Tampering::FlipsABit) {
-                piece[read - 1] ^= 1;
+        tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_client).await });
+        let mut chunk = [0; 4096];
+        let mut has_tampered = false;
+        while let Ok(n @ 1..) = from_client.read(&mut chunk).await {
+            let should_tamper = !has_tampered && trigger_rx.try_recv().is_ok();
+            has_tampered |= should_tamper;
+            if should_tamper && matches!(tampering, Tampering::FlipBit) {
+                chunk[n - 1] ^= 1;
             }
-            let times = if acts && matches!(what, Tampering::SendsThemTwice) { 2 } else { 1 };
-            for _ in 0..times {
-                if to_node.write_all(&piece[..read]).await.is_err() {
+            let copies = if should_tamper && matches!(tampering, Tampering::Replay) { 2 } else { 1 };
+            for _ in 0..copies {
+                if to_node.write_all(&chunk[..n]).await.is_err() {
                     return;
                 }
             }
         }
     });
-    let tls = tls_of(&served.authority, 2);
+    let tls = node_tls(&server.ca, 2);
     let connection = dial(
         &tls,
         member(2),
-        Target { node: NodeId(1), incarnation: None, address: address.into(), level: Level::OLDEST },
-        Purpose::Heartbeat,
-        DEADLINE,
-        NoLogs.end(),
+        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
+        ConnectionKind::Heartbeat,
+        TEST_TIMEOUT,
+        EmptyLog.end(),
     )
     .await
     .unwrap();
-    (connection, begin)
+    (connection, trigger)
 }
 
 /// TLS detects tampering and replay and closes the connection. A modified frame is never delivered, and a replayed one
 /// at most once.
 #[tokio::test]
-async fn altered_and_replayed_bytes_end_the_connection() {
-    for (what, expected) in [
-        (Tampering::Nothing, "heartbeat 2"),
-        (Tampering::FlipsABit, "closed 2"),
-        (Tampering::SendsThemTwice, "closed 2"),
-    ] {
-        let mut served = serve_node_1(8).await;
-        let (mut connection, begin) = through_man_in_the_middle(&served, what).await;
-        let mut beat = async |sequence| {
+async fn tampered_or_replayed_data_closes_connection() {
+    for (tampering, expected) in
+        [(Tampering::Passthrough, "heartbeat 2"), (Tampering::FlipBit, "closed 2"), (Tampering::Replay, "closed 2")]
+    {
+        let mut server = start_server(8).await;
+        let (mut connection, trigger) = connect_via_proxy(&server, tampering).await;
+        let mut send_heartbeat = async |sequence| {
             let frame = encode_frame(&heartbeat(2, sequence)).unwrap();
-            write_within(&mut connection.writer, &frame, DEADLINE).await.unwrap();
+            write_with_timeout(&mut connection.writer, &frame, TEST_TIMEOUT).await.unwrap();
         };
-        beat(1).await;
-        assert_eq!(served.next_event().await, "heartbeat 1");
-        begin.send(()).unwrap();
-        beat(2).await;
-        let mut heard = served.next_event().await;
-        if matches!(what, Tampering::SendsThemTwice) && heard == "heartbeat 2" {
+        send_heartbeat(1).await;
+        assert_eq!(server.next_event().await, "heartbeat 1");
+        trigger.send(()).unwrap();
+        send_heartbeat(2).await;
+        let mut event = server.next_event().await;
+        if matches!(tampering, Tampering::Replay) && event == "heartbeat 2" {
             // The original may have been delivered before the replay arrived.
-            heard = served.next_event().await;
+            event = server.next_event().await;
         }
-        assert_eq!(heard, expected, "{what:?}");
+        assert_eq!(event, expected, "{tampering:?}");
     }
 }
 
 /// A connection that resumes a TLS session is still bound to the original certificate's node.
 #[tokio::test]
-async fn a_resumed_session_still_belongs_to_its_node() {
-    let served = serve_node_1(8).await;
-    let tls = tls_of(&served.authority, 2);
+async fn resumed_session_keeps_peer_identity() {
+    let server = start_server(8).await;
+    let tls = node_tls(&server.ca, 2);
     for _ in 0..3 {
-        let connection = served.dial(&tls, 2, 1).await.unwrap();
+        let connection = server.dial(&tls, 2, 1).await.unwrap();
         drop(connection);
-        match served.dial(&tls, 3, 1).await {
-            Err(DialError::Unwelcome { refusal: Refusal::NotCertified { certified, .. }, .. }) => {
+        match server.dial(&tls, 3, 1).await {
+            Err(DialError::Unwelcome { refusal: HandshakeRejection::NotCertified { certified, .. }, .. }) => {
                 assert_eq!(certified, NodeId(2));
             }
             other => panic!("{other:?}"),
@@ -581,68 +597,68 @@ async fn a_resumed_session_still_belongs_to_its_node() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_replaced_heartbeat_connection_is_not_reported() {
-    let mut served = serve_node_1(8).await;
-    let mut older = served.greeted(Purpose::Heartbeat).await;
+async fn replaced_heartbeat_connection_close_is_not_reported() {
+    let mut server = start_server(8).await;
+    let mut older = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
     send(&mut older, &heartbeat(2, 1)).await;
-    assert_eq!(served.next_event().await, "heartbeat 1");
-    let mut newer = served.greeted(Purpose::Heartbeat).await;
+    assert_eq!(server.next_event().await, "heartbeat 1");
+    let mut newer = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
     send(&mut newer, &heartbeat(2, 2)).await;
-    assert_eq!(served.next_event().await, "heartbeat 2");
+    assert_eq!(server.next_event().await, "heartbeat 2");
 
     drop(older);
     send(&mut newer, &heartbeat(2, 3)).await;
-    assert_eq!(served.next_event().await, "heartbeat 3");
+    assert_eq!(server.next_event().await, "heartbeat 3");
     drop(newer);
-    assert_eq!(served.next_event().await, "closed 2");
+    assert_eq!(server.next_event().await, "closed 2");
 }
 
 #[tokio::test]
-async fn connections_are_bounded_and_a_free_place_is_used() {
-    let served = serve_node_1(2).await;
-    let first = served.greeted(Purpose::Control).await;
-    let _second = served.greeted(Purpose::Heartbeat).await;
-    let third = served.greeted(Purpose::Raft(Lane::Vote));
+async fn connection_limit_blocks_until_permit_is_released() {
+    let server = start_server(2).await;
+    let first = server.connect_with_handshake(ConnectionKind::Control).await;
+    let _second = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
+    let third = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Vote));
     tokio::pin!(third);
-    let early = tokio::time::timeout(Duration::from_millis(100), &mut third).await;
-    assert!(early.is_err(), "the third waits");
+    let result = tokio::time::timeout(Duration::from_millis(100), &mut third).await;
+    assert!(result.is_err(), "the third waits");
     drop(first);
-    tokio::time::timeout(DEADLINE, third).await.expect("its turn comes");
+    tokio::time::timeout(TEST_TIMEOUT, third).await.expect("its turn comes");
 }
 
 /// A peer that opens many idle connections must not exhaust the connection limit.
 #[tokio::test]
-async fn a_newer_connection_of_a_peer_ends_the_older_one() {
-    let served = serve_node_1(3).await;
-    let mut silent = Vec::new();
+async fn new_connection_evicts_old_one_from_same_peer() {
+    let server = start_server(3).await;
+    let mut idle = Vec::new();
     for _ in 0..20 {
-        silent.push(served.greeted(Purpose::Control).await);
+        idle.push(server.connect_with_handshake(ConnectionKind::Control).await);
     }
-    let latest = silent.pop().unwrap();
-    for older in silent {
-        assert_eq!(until_closed(older).await, b"");
+    let latest = idle.pop().unwrap();
+    for older in idle {
+        assert_eq!(read_until_closed(older).await, b"");
     }
-    let mut other = served.greeted(Purpose::Raft(Lane::Append)).await;
-    send(&mut other, &NodeFrame::Raft { id: 1, request: Opaque(vec![1]) }).await;
+    let mut other = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Append)).await;
+    send(&mut other, &NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }).await;
     let mut byte = [0];
-    tokio::time::timeout(DEADLINE, other.read_exact(&mut byte)).await.expect("it is served").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, other.read_exact(&mut byte)).await.expect("it is served").unwrap();
     drop(latest);
 }
 
 #[tokio::test]
-async fn many_requests_on_one_connection_are_all_answered() {
-    let served = serve_node_1(8).await;
-    let stream = served.greeted(Purpose::Raft(Lane::Append)).await;
+async fn pipelined_requests_all_get_responses() {
+    let server = start_server(8).await;
+    let stream = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Append)).await;
     let (reader, mut writer) = tokio::io::split(stream);
     for id in 0..100 {
-        let request = NodeFrame::Raft { id, request: Opaque(vec![id as u8; 1000]) };
+        let request = NodeFrame::Raft { id, request: OpaqueBytes(vec![id as u8; 1000]) };
         writer.write_all(&encode_frame(&request).unwrap()).await.unwrap();
     }
     writer.flush().await.unwrap();
     let mut reader = FrameReader::new(reader);
     let mut seen = Vec::new();
     while seen.len() < 100 {
-        match reader.message(LIMIT_BYTES).await.unwrap() {
+        match reader.message(MAX_MESSAGE_BYTES).await.unwrap() {
             Some(NodeFrame::RaftResponse { id, response }) => {
                 assert_eq!(response.0, vec![id as u8; 1000]);
                 seen.push(id);
@@ -660,77 +676,84 @@ fn cut(cut_in: bool, cut_out: bool) -> [LinkFault; 1] {
 
 /// With the inbound link cut, frames are read and dropped. The connection stays open and works again after healing.
 #[tokio::test]
-async fn over_a_cut_link_frames_are_dropped_and_the_connection_stays() {
-    let mut served = serve_node_1(8).await;
-    let mut beats = served.greeted(Purpose::Heartbeat).await;
-    send(&mut beats, &heartbeat(2, 1)).await;
-    assert_eq!(served.next_event().await, "heartbeat 1");
+async fn cut_link_drops_frames_but_keeps_connection() {
+    let mut server = start_server(8).await;
+    let mut heartbeats = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
+    send(&mut heartbeats, &heartbeat(2, 1)).await;
+    assert_eq!(server.next_event().await, "heartbeat 1");
 
-    served.faults.replace(&cut(true, false)).unwrap();
-    send(&mut beats, &heartbeat(2, 2)).await;
-    served.expect_no_event().await;
-    served.faults.replace(&[]).unwrap();
-    send(&mut beats, &heartbeat(2, 3)).await;
-    assert_eq!(served.next_event().await, "heartbeat 3");
+    server.faults.replace(&cut(true, false)).unwrap();
+    send(&mut heartbeats, &heartbeat(2, 2)).await;
+    server.expect_no_event().await;
+    server.faults.replace(&[]).unwrap();
+    send(&mut heartbeats, &heartbeat(2, 3)).await;
+    assert_eq!(server.next_event().await, "heartbeat 3");
 }
 
 /// With the outbound link cut, no response is sent even if the request arrived.
 #[tokio::test]
-async fn over_a_cut_link_no_question_is_answered() {
-    let served = serve_node_1(8).await;
-    let ask = |id| encode_frame(&NodeFrame::Raft { id, request: Opaque(vec![1]) }).unwrap();
+async fn cut_link_blocks_responses() {
+    let server = start_server(8).await;
+    let request = |id| encode_frame(&NodeFrame::Raft { id, request: OpaqueBytes(vec![1]) }).unwrap();
     for cut in [cut(false, true), cut(true, false)] {
-        let (reader, mut writer) = tokio::io::split(served.greeted(Purpose::Raft(Lane::Vote)).await);
+        let (reader, mut writer) =
+            tokio::io::split(server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Vote)).await);
         let mut reader = FrameReader::new(reader);
-        served.faults.replace(&cut).unwrap();
-        writer.write_all(&ask(1)).await.unwrap();
+        server.faults.replace(&cut).unwrap();
+        writer.write_all(&request(1)).await.unwrap();
         writer.flush().await.unwrap();
-        let early = nothing_of(async || reader.message::<NodeFrame>(LIMIT_BYTES).await).await;
-        assert!(early.is_none(), "{early:?}");
-        served.faults.replace(&[]).unwrap();
-        let ended = tokio::time::timeout(DEADLINE, reader.message::<NodeFrame>(LIMIT_BYTES)).await.unwrap();
-        assert!(!matches!(ended, Ok(Some(_))), "so that nobody waits for a lost answer: {ended:?}");
+        let result = poll_briefly(async || reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await).await;
+        assert!(result.is_none(), "{result:?}");
+        server.faults.replace(&[]).unwrap();
+        let result = tokio::time::timeout(TEST_TIMEOUT, reader.message::<NodeFrame>(MAX_MESSAGE_BYTES)).await.unwrap();
+        assert!(!matches!(result, Ok(Some(_))), "so that nobody waits for a lost answer: {result:?}");
     }
 }
 
 /// New connections from a partitioned peer time out and its disconnects are not reported. Other peers are unaffected.
 #[tokio::test]
-async fn over_a_cut_link_connections_neither_begin_nor_end() {
-    let mut served = serve_node_1(8).await;
-    let beats = served.greeted(Purpose::Heartbeat).await;
+async fn cut_link_hides_connects_and_disconnects() {
+    let mut server = start_server(8).await;
+    let heartbeats = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
     for cut in [cut(true, false), cut(false, true)] {
-        served.faults.replace(&cut).unwrap();
-        let short = Duration::from_millis(300);
-        let silent =
-            dial(&tls_of(&served.authority, 2), member(2), served.target(), Purpose::Control, short, NoLogs.end())
-                .await;
-        assert!(matches!(silent, Err(DialError::Silent { .. })), "{silent:?}");
-        let other = served.dial(&tls_of(&served.authority, 3), 3, 1).await;
+        server.faults.replace(&cut).unwrap();
+        let timeout = Duration::from_millis(300);
+        let result = dial(
+            &node_tls(&server.ca, 2),
+            member(2),
+            server.target(),
+            ConnectionKind::Control,
+            timeout,
+            EmptyLog.end(),
+        )
+        .await;
+        assert!(matches!(result, Err(DialError::Silent { .. })), "{result:?}");
+        let other = server.dial(&node_tls(&server.ca, 3), 3, 1).await;
         assert!(other.is_ok(), "{other:?}");
     }
-    drop(beats);
-    served.expect_no_event().await;
-    served.faults.replace(&[]).unwrap();
-    drop(served.greeted(Purpose::Heartbeat).await);
-    assert_eq!(served.next_event().await, "closed 2");
+    drop(heartbeats);
+    server.expect_no_event().await;
+    server.faults.replace(&[]).unwrap();
+    drop(server.connect_with_handshake(ConnectionKind::Heartbeat).await);
+    assert_eq!(server.next_event().await, "closed 2");
 }
 
 /// A cached TLS session does not outlive the certificate that established it.
 #[tokio::test]
-async fn a_session_cannot_be_resumed_after_the_certificate_has_expired() {
-    let served = serve_node_1(8).await;
-    let until_s = now_s() + 3;
-    let tls = tls_valid(&served.authority, 2, Validity { from_s: now_s() - 60, until_s });
-    let mut was_welcome = false;
-    let refused = tokio::time::timeout(DEADLINE, async {
+async fn session_resumption_fails_after_certificate_expires() {
+    let server = start_server(8).await;
+    let until_s = now_secs() + 3;
+    let tls = node_tls_with_validity(&server.ca, 2, Validity { from_s: now_secs() - 60, until_s });
+    let mut was_accepted = false;
+    let error = tokio::time::timeout(TEST_TIMEOUT, async {
         loop {
-            match served.dial(&tls, 2, 1).await {
-                Ok(_) => was_welcome = true,
+            match server.dial(&tls, 2, 1).await {
+                Ok(_) => was_accepted = true,
                 Err(error) => return error,
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let refused = refused.await.expect("it is refused when its time is over");
-    assert!(was_welcome && now_s() >= until_s, "{refused}");
+    let error = error.await.expect("it is refused when its time is over");
+    assert!(was_accepted && now_secs() >= until_s, "{error}");
 }

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use image_cloud_base::protocol::backup::Description;
-use image_cloud_base::units::format::size;
+use image_cloud_base::protocol::backup::BackupMetadata;
+use image_cloud_base::units::format::format_size;
 use image_cloud_client::sharing::output_file::Sink;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use crate::support::exit::{CommandError, Exit};
-use crate::support::image_job::Force;
+use crate::support::image_job::ForceArgument;
 use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
@@ -28,7 +28,7 @@ pub struct Arguments {
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     #[command(flatten)]
-    pub force: Force,
+    pub force: ForceArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
@@ -36,35 +36,35 @@ pub struct Arguments {
 
 /// The summary of a finished backup.
 #[derive(Serialize)]
-struct Saved {
+struct BackupSummary {
     file: String,
     bytes: u64,
     #[serde(flatten)]
-    description: Description,
+    description: BackupMetadata,
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let sink = Sink::check_picture(&arguments.file, arguments.force.into())?;
+    let sink = Sink::check_binary(&arguments.file, arguments.force.into())?;
     if sink == Sink::Stdout && arguments.output == Format::Json {
-        let text = "the backup itself goes to stdout: name a file, or leave -o json out";
-        return Err(CommandError::new(Exit::Usage, text));
+        let message = "the backup itself goes to stdout: name a file, or leave -o json out";
+        return Err(CommandError::new(Exit::Usage, message));
     }
     let mut download = target.open(None)?.backup().await?;
-    let mut draft = sink.open_private()?;
+    let mut output = sink.open_private()?;
     // `indicatif` hides the bar if stderr is not a terminal.
     let style = ProgressStyle::with_template("{bytes}  {elapsed}").unwrap_or(ProgressStyle::default_spinner());
     let progress = ProgressBar::no_length().with_style(style);
-    while let Some(piece) = download.next().await? {
-        draft.add(&piece, &sink)?;
-        progress.inc(piece.len() as u64);
+    while let Some(chunk) = download.next().await? {
+        output.write_chunk(&chunk, &sink)?;
+        progress.inc(chunk.len() as u64);
     }
     progress.finish_and_clear();
     let description = download.finish()?;
-    let file = draft.publish(&[], &sink)?.name();
-    let saved = Saved { file, bytes: progress.position(), description };
+    let file = output.publish(&[], &sink)?.name();
+    let summary = BackupSummary { file, bytes: progress.position(), description };
     if arguments.output == Format::Json {
-        return print_line(&json_line(&saved)?);
+        return print_line(&json_line(&summary)?);
     }
-    eprintln!("wrote {} ({}): {}", saved.file, size(saved.bytes), saved.description.amount.in_words());
+    eprintln!("wrote {} ({}): {}", summary.file, format_size(summary.bytes), summary.description.amount.summary());
     Ok(())
 }

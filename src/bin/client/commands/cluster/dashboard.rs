@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_client::runner::Chosen;
-use image_cloud_client::runner::control_socket::{self, Request};
-use image_cloud_client::web::dashboard::actions::{Buttons, Kill};
-use image_cloud_client::web::dashboard::replay::{Recorded, RunError};
-use image_cloud_client::web::dashboard::{self, LiveError};
+use image_cloud_client::runner::SelectedCluster;
+use image_cloud_client::runner::control_socket::{self, ControlRequest};
+use image_cloud_client::web::dashboard::actions::{Buttons, KillFn};
+use image_cloud_client::web::dashboard::replay::{RecordedRun, RecordingError};
+use image_cloud_client::web::dashboard::{self, LivePageError};
 
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::print_line;
@@ -31,33 +31,33 @@ pub struct Arguments {
     #[arg(long, conflicts_with = "run")]
     pub control: bool,
     /// Port to listen on (the next free port is used if it is taken)
-    #[arg(long, value_name = "PORT", default_value_t = dashboard::PORT)]
+    #[arg(long, value_name = "PORT", default_value_t = dashboard::DEFAULT_PORT)]
     pub port: u16,
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let page = match &arguments.run {
-        Some(run) => dashboard::open_recorded(arguments.port, read(run)?),
+        Some(run) => dashboard::open_recorded(arguments.port, load_run(run)?),
         None => {
-            let buttons = if arguments.control { Buttons::All(killer(target).await) } else { Buttons::None };
+            let buttons = if arguments.control { Buttons::All(kill_callback(target).await) } else { Buttons::None };
             dashboard::open(arguments.port, target.settings()?, None, buttons)
         }
     };
     let page = page.map_err(|error| match error {
-        LiveError::Client(error) => error.into(),
-        LiveError::Page(_) => CommandError::new(Exit::Failed, format!("{error}; choose another port with --port")),
+        LivePageError::Client(error) => error.into(),
+        LivePageError::Page(_) => CommandError::new(Exit::Failure, format!("{error}; choose another port with --port")),
     })?;
     print_line(&page.address)?;
     eprintln!("open this address in a browser on this machine; Ctrl-C ends the page");
     std::future::pending().await
 }
 
-fn read(run: &Path) -> Result<Recorded, CommandError> {
-    Recorded::read(run).map_err(|error| {
+fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
+    RecordedRun::read(run).map_err(|error| {
         let exit = match error {
-            RunError::NotFound(_) => Exit::NotFound,
-            RunError::File { .. } => Exit::Failed,
-            RunError::Damaged { .. } | RunError::OtherFormat { .. } => Exit::Damaged,
+            RecordingError::NotFound(_) => Exit::NotFound,
+            RecordingError::File { .. } => Exit::Failure,
+            RecordingError::Damaged { .. } | RecordingError::OtherFormat { .. } => Exit::Corrupt,
         };
         CommandError::new(exit, error.to_string())
     })
@@ -65,19 +65,20 @@ fn read(run: &Path) -> Result<Recorded, CommandError> {
 
 /// Returns a callback that kills nodes through the local runner, if there is one. Returns `None` with `--nodes`, since
 /// the runner may not manage those nodes.
-async fn killer(target: &TargetArguments) -> Option<Kill> {
+async fn kill_callback(target: &TargetArguments) -> Option<KillFn> {
     if !target.nodes.is_empty() {
         return None;
     }
-    let directory = Chosen::load(target.config.as_deref(), None).ok()?.directory();
-    control_socket::ask(&directory, &Request::Status, |_| {}).await.ok()??;
+    let directory = SelectedCluster::load(target.config.as_deref(), None).ok()?.directory();
+    control_socket::send_request(&directory, &ControlRequest::Status, |_| {}).await.ok()??;
     Some(Arc::new(move |node| Box::pin(kill(directory.clone(), node))))
 }
 
 async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     let mut lines = Vec::new();
-    let asked = control_socket::ask(&directory, &Request::Kill(node), |line| lines.push(line.to_owned())).await;
-    match asked {
+    let result =
+        control_socket::send_request(&directory, &ControlRequest::Kill(node), |line| lines.push(line.to_owned())).await;
+    match result {
         Ok(Some(true)) => Ok(lines.join("; ")),
         Ok(Some(false)) => Err(lines.join("; ")),
         Ok(None) => Err("the runner of these nodes has ended".to_owned()),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::time::{local_date, local_moment};
-use image_cloud_client::observe::{Look, Observer};
+use image_cloud_base::time::{format_local, format_local_millis};
+use image_cloud_client::observe::{Observer, PollResult};
 
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::{Format, json_line, print_line};
@@ -48,18 +48,18 @@ pub struct ExplainArguments {
     pub output: Format,
 }
 
-pub async fn events(arguments: &EventsArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn show_events(arguments: &EventsArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let mut observer = Observer::new(cluster.clone());
-    let mut has_answered = false;
+    let mut has_response = false;
     loop {
-        let Look { reports, events, .. } = match arguments.node {
-            Some(node) => observer.look_for(node).await,
-            None => observer.look().await,
+        let PollResult { reports, events, .. } = match arguments.node {
+            Some(node) => observer.poll_node(node).await,
+            None => observer.poll().await,
         };
-        has_answered |= reports.iter().any(|report| report.result.is_ok());
-        if !has_answered {
-            return Err(cluster.nobody_answers().into());
+        has_response |= reports.iter().any(|report| report.result.is_ok());
+        if !has_response {
+            return Err(cluster.unavailable_error().into());
         }
         if let Some(node) = arguments.node.filter(|node| !reports.iter().any(|report| report.node == Some(*node))) {
             return Err(CommandError::new(Exit::NotFound, format!("there is no node {node}")));
@@ -67,7 +67,7 @@ pub async fn events(arguments: &EventsArguments, target: &TargetArguments) -> Re
         for event in &events {
             print_line(&match arguments.output {
                 Format::Json => json_line(event)?,
-                Format::Table => line(event),
+                Format::Table => format_event(event),
             })?;
         }
         if !arguments.follow {
@@ -78,37 +78,37 @@ pub async fn events(arguments: &EventsArguments, target: &TargetArguments) -> Re
 }
 
 /// Formats an event: `2026-11-21 12:34:56.789 CET  node 2  term 4  Active      suspects node 1 (no heartbeat)`.
-fn line(event: &Event) -> String {
-    let time = local_moment(event.at_unix_ms);
+fn format_event(event: &Event) -> String {
+    let time = format_local_millis(event.at_unix_ms);
     format!("{time}  node {:<3} term {:<4} {:<10}  {}", event.node, event.term, event.state, event.what)
 }
 
-pub async fn explain(arguments: &ExplainArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn explain_election(arguments: &ExplainArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let elections = cluster.elections().await?;
-    let found = match arguments.term {
+    let election = match arguments.term {
         None => elections.last(),
         Some(term) => elections.iter().find(|result| result.coordinator.term.0 == term),
     };
-    let Some(result) = found else {
+    let Some(result) = election else {
         if elections.is_empty() {
             return Err(CommandError::new(Exit::NotFound, "no election is remembered: the cluster has not begun yet"));
         }
-        let known: Vec<String> = elections.iter().map(|result| result.coordinator.term.to_string()).collect();
+        let terms: Vec<String> = elections.iter().map(|result| result.coordinator.term.to_string()).collect();
         let term = arguments.term.map_or(String::new(), |term| format!(" of term {term}"));
-        let text = format!("no election{term} is remembered; there are those of terms {}", known.join(", "));
-        return Err(CommandError::new(Exit::NotFound, text));
+        let message = format!("no election{term} is remembered; there are those of terms {}", terms.join(", "));
+        return Err(CommandError::new(Exit::NotFound, message));
     };
     if arguments.output == Format::Json {
         return print_line(&json_line(result)?);
     }
     print_line(result.to_string().trim_end())?;
     // The time comes from the winner's event history, which is lost on restart.
-    let events = Observer::new(cluster).look().await.events;
-    let is_it =
-        |event: &&Event| matches!(&event.what, EventKind::Elected(won) if won.coordinator == result.coordinator);
-    let at = events.iter().find(is_it).map(|event| format!("  On {}", local_date(event.at_unix_ms)));
-    at.map_or(Ok(()), |at| print_line(&at))
+    let events = Observer::new(cluster).poll().await.events;
+    let is_this_election = |event: &&Event| matches!(&event.what, EventKind::Elected(elected) if elected.coordinator == result.coordinator);
+    let date_line =
+        events.iter().find(is_this_election).map(|event| format!("  On {}", format_local(event.at_unix_ms)));
+    date_line.map_or(Ok(()), |date_line| print_line(&date_line))
 }
 
 #[cfg(test)]
@@ -119,14 +119,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_one_line() {
+    fn event_is_formatted_on_one_line() {
         let what =
             EventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: "in sync".into() };
         let event =
             Event { seq: 1, at_unix_ms: 3_723_004, node: NodeId(2), term: Term(4), state: NodeState::Active, what };
         let (time, message) =
-            line(&event).split_once("  ").map(|(time, message)| (time.to_owned(), message.to_owned())).unwrap();
-        assert_eq!(time, local_moment(3_723_004));
+            format_event(&event).split_once("  ").map(|(time, message)| (time.to_owned(), message.to_owned())).unwrap();
+        assert_eq!(time, format_local_millis(3_723_004));
         assert_eq!(message, "node 2   term 4    Active      Recovering → Active: in sync");
     }
 }

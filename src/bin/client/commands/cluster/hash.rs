@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::time::now;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::{Cluster, NodeReport};
 use serde::Serialize;
 
 use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, Room, json_line, new_table, print_line, print_table, print_values};
+use crate::support::output::{Format, TableLayout, json_line, new_table, print_line, print_table, print_values};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -24,7 +24,7 @@ from the majority gets none, and has a second to come back. Exit code 0 if the h
 compared: fewer than two nodes answer, or one stays behind.")]
 pub struct HashArguments {
     /// Maximum time to wait for all nodes to apply the same entries
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -43,14 +43,14 @@ pub struct LeaderArguments {
 }
 
 #[derive(Serialize)]
-struct Comparison {
+struct HashReport {
     /// `null` if the replicas cannot be compared.
     equal: Option<bool>,
-    nodes: Vec<Row>,
+    nodes: Vec<ReplicaHash>,
 }
 
 #[derive(Serialize)]
-struct Row {
+struct ReplicaHash {
     address: String,
     commit: Option<u64>,
     hash: Option<String>,
@@ -58,31 +58,31 @@ struct Row {
     problem: Option<String>,
 }
 
-impl Row {
-    async fn ask(cluster: &Cluster, report: &NodeReport) -> Row {
+impl ReplicaHash {
+    async fn fetch(cluster: &Cluster, report: &NodeReport) -> ReplicaHash {
         let address = report.address.clone();
         match cluster.state_hash(report).await {
-            Ok(found) => {
+            Ok(state) => {
                 let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
                 let problem = without_quorum_ms
                     .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
-                Row { address, commit: Some(found.commit), hash: Some(found.hash), problem }
+                ReplicaHash { address, commit: Some(state.commit), hash: Some(state.hash), problem }
             }
-            Err(problem) => Row { address, commit: None, hash: None, problem: Some(problem) },
+            Err(problem) => ReplicaHash { address, commit: None, hash: None, problem: Some(problem) },
         }
     }
 }
 
 /// How long to wait for a node without quorum, which may have just reconnected.
-const CUT_OFF_PATIENCE: Duration = Duration::from_secs(1);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
-/// [`CUT_OFF_PATIENCE`].
-fn have_caught_up(rows: &[Row], waited: Duration) -> bool {
-    let is_cut_off = |row: &Row| row.commit.is_some() && row.problem.is_some();
+/// [`REJOIN_TIMEOUT`].
+fn have_caught_up(rows: &[ReplicaHash], elapsed: Duration) -> bool {
+    let lacks_quorum = |row: &ReplicaHash| row.commit.is_some() && row.problem.is_some();
     let mut commits = rows.iter().filter(|row| row.problem.is_none()).map(|row| row.commit);
     let first = commits.next();
-    commits.all(|commit| Some(commit) == first) && (waited >= CUT_OFF_PATIENCE || !rows.iter().any(is_cut_off))
+    commits.all(|commit| Some(commit) == first) && (elapsed >= REJOIN_TIMEOUT || !rows.iter().any(lacks_quorum))
 }
 
 pub async fn hash(arguments: &HashArguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -90,105 +90,105 @@ pub async fn hash(arguments: &HashArguments, target: &TargetArguments) -> Result
     let start = now();
     let nodes = loop {
         let reports = cluster.status().await;
-        let rows = join_all(reports.iter().map(|report| Row::ask(&cluster, report))).await;
-        let waited = now().since(start);
-        if have_caught_up(&rows, waited) || waited > arguments.timeout {
+        let rows = join_all(reports.iter().map(|report| ReplicaHash::fetch(&cluster, report))).await;
+        let elapsed = now().since(start);
+        if have_caught_up(&rows, elapsed) || elapsed > arguments.timeout {
             break rows;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     if arguments.output == Format::Table
         && nodes.iter().all(|row| row.hash.is_none())
-        && let Some(refusal) = cluster.refusal()
+        && let Some(error) = cluster.non_retryable_error()
     {
-        return Err(refusal.into());
+        return Err(error.into());
     }
-    let verdict = Verdict::of(&nodes);
-    let comparison = Comparison { equal: verdict.is_equal(), nodes };
+    let outcome = HashComparison::from_rows(&nodes);
+    let hash_report = HashReport { equal: outcome.is_equal(), nodes };
     match arguments.output {
-        Format::Json => print_line(&json_line(&comparison)?)?,
+        Format::Json => print_line(&json_line(&hash_report)?)?,
         Format::Table => {
-            let table = |room: Room| {
+            let table = |layout: TableLayout| {
                 let mut table = new_table();
                 table.set_header(["NODE", "COMMIT", "HASH"]);
-                for row in &comparison.nodes {
+                for row in &hash_report.nodes {
                     let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
-                    let hash = row.hash.as_ref().map(|hash| room.id(hash));
+                    let hash = row.hash.as_ref().map(|hash| layout.id(hash));
                     let hash = hash.or_else(|| row.problem.clone()).unwrap_or_default();
                     table.add_row([row.address.clone(), commit, hash]);
                 }
                 table
             };
             print_table(table, &[])?;
-            if let Some(result) = verdict.in_words() {
-                let (answer, all) =
-                    (comparison.nodes.iter().filter(|row| row.hash.is_some()).count(), comparison.nodes.len());
-                let of_how_many =
-                    if answer < all { format!(", {answer} of {all} nodes answer") } else { String::new() };
-                print_line(&format!("{result}{of_how_many}"))?;
+            if let Some(result) = outcome.label() {
+                let (responding, total) =
+                    (hash_report.nodes.iter().filter(|row| row.hash.is_some()).count(), hash_report.nodes.len());
+                let coverage =
+                    if responding < total { format!(", {responding} of {total} nodes answer") } else { String::new() };
+                print_line(&format!("{result}{coverage}"))?;
             }
         }
     }
-    match verdict {
-        Verdict::Equal => Ok(()),
-        Verdict::Different => Err(CommandError::new(Exit::Damaged, "the replicas are not equal")),
-        Verdict::Behind => Err(CommandError::new(Exit::Unavailable, who_is_behind(&comparison.nodes))),
-        Verdict::TooFew => Err(CommandError::new(Exit::Unavailable, "fewer than two nodes answer")),
+    match outcome {
+        HashComparison::Equal => Ok(()),
+        HashComparison::Different => Err(CommandError::new(Exit::Corrupt, "the replicas are not equal")),
+        HashComparison::Lagging => Err(CommandError::new(Exit::Unavailable, describe_lag(&hash_report.nodes))),
+        HashComparison::TooFewNodes => Err(CommandError::new(Exit::Unavailable, "fewer than two nodes answer")),
     }
 }
 
-fn who_is_behind(rows: &[Row]) -> String {
-    let most = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
-    let behind = rows.iter().filter_map(|row| {
-        let commit = row.commit.filter(|commit| *commit < most)?;
-        let why = row.problem.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
-        Some(format!("{} has applied {commit} of {most} entries{why}", row.address))
+fn describe_lag(rows: &[ReplicaHash]) -> String {
+    let max_commit = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
+    let lagging = rows.iter().filter_map(|row| {
+        let commit = row.commit.filter(|commit| *commit < max_commit)?;
+        let reason = row.problem.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
+        Some(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address))
     });
-    format!("{}: `client status` shows more", behind.collect::<Vec<_>>().join(", "))
+    format!("{}: `client status` shows more", lagging.collect::<Vec<_>>().join(", "))
 }
 
 /// The result of comparing replica hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum HashComparison {
     Equal,
     /// Two nodes applied the same entries but reached different states.
     Different,
     /// No divergence was found, but some nodes have not applied all entries yet.
-    Behind,
-    TooFew,
+    Lagging,
+    TooFewNodes,
 }
 
-impl Verdict {
-    fn of(rows: &[Row]) -> Verdict {
+impl HashComparison {
+    fn from_rows(rows: &[ReplicaHash]) -> HashComparison {
         let mut hashes = BTreeMap::new();
-        let answered = || rows.iter().filter_map(|row| row.commit.zip(row.hash.as_ref()));
-        for (commit, hash) in answered() {
+        let responses = || rows.iter().filter_map(|row| row.commit.zip(row.hash.as_ref()));
+        for (commit, hash) in responses() {
             if hashes.insert(commit, hash).is_some_and(|other| other != hash) {
-                return Verdict::Different;
+                return HashComparison::Different;
             }
         }
-        match (answered().count(), hashes.len()) {
-            (0 | 1, _) => Verdict::TooFew,
-            (_, 1) => Verdict::Equal,
-            _ => Verdict::Behind,
+        match (responses().count(), hashes.len()) {
+            (0 | 1, _) => HashComparison::TooFewNodes,
+            (_, 1) => HashComparison::Equal,
+            _ => HashComparison::Lagging,
         }
     }
 
     const fn is_equal(self) -> Option<bool> {
         match self {
-            Verdict::Equal => Some(true),
-            Verdict::Different => Some(false),
-            Verdict::Behind | Verdict::TooFew => None,
+            HashComparison::Equal => Some(true),
+            HashComparison::Different => Some(false),
+            HashComparison::Lagging | HashComparison::TooFewNodes => None,
         }
     }
 
-    /// The summary line below the table. [`Verdict::TooFew`] is reported only as an error.
-    const fn in_words(self) -> Option<&'static str> {
+    /// The summary line below the table. [`HashComparison::TooFewNodes`] is reported only as an error.
+    const fn label(self) -> Option<&'static str> {
         match self {
-            Verdict::Equal => Some("equal"),
-            Verdict::Different => Some("not equal"),
-            Verdict::Behind => Some("not comparable: one is behind"),
-            Verdict::TooFew => None,
+            HashComparison::Equal => Some("equal"),
+            HashComparison::Different => Some("not equal"),
+            HashComparison::Lagging => Some("not comparable: one is behind"),
+            HashComparison::TooFewNodes => None,
         }
     }
 }
@@ -207,34 +207,34 @@ mod tests {
 
     /// A partitioned node gets one second to catch up. An unreachable node is not awaited.
     #[test]
-    fn a_reconnected_node_gets_time_to_catch_up() {
-        let row = |commit: Option<u64>, problem: Option<&str>| Row {
+    fn reconnected_node_gets_time_to_catch_up() {
+        let row = |commit: Option<u64>, problem: Option<&str>| ReplicaHash {
             address: String::new(),
             commit,
             hash: None,
             problem: problem.map(str::to_owned),
         };
         let healing = [row(Some(5), None), row(Some(5), None), row(Some(3), Some("no quorum for 3.0 s"))];
-        assert!(!have_caught_up(&healing, Duration::ZERO) && have_caught_up(&healing, CUT_OFF_PATIENCE));
+        assert!(!have_caught_up(&healing, Duration::ZERO) && have_caught_up(&healing, REJOIN_TIMEOUT));
         assert!(have_caught_up(&[row(Some(5), None), row(None, Some("silent"))], Duration::ZERO));
-        assert!(!have_caught_up(&[row(Some(5), None), row(Some(4), None)], CUT_OFF_PATIENCE));
+        assert!(!have_caught_up(&[row(Some(5), None), row(Some(4), None)], REJOIN_TIMEOUT));
     }
 
     /// A lagging replica does not count as divergence.
     #[test]
-    fn only_replicas_with_the_same_entries_are_compared() {
-        let verdict = |nodes: &[Option<(u64, &str)>]| {
-            let row = |found: &Option<(u64, &str)>| Row {
+    fn only_replicas_at_same_commit_are_compared() {
+        let compare = |nodes: &[Option<(u64, &str)>]| {
+            let row = |replica: &Option<(u64, &str)>| ReplicaHash {
                 address: String::new(),
-                commit: found.map(|(commit, _)| commit),
-                hash: found.map(|(_, hash)| hash.to_owned()),
+                commit: replica.map(|(commit, _)| commit),
+                hash: replica.map(|(_, hash)| hash.to_owned()),
                 problem: None,
             };
-            Verdict::of(&nodes.iter().map(row).collect::<Vec<_>>())
+            HashComparison::from_rows(&nodes.iter().map(row).collect::<Vec<_>>())
         };
-        assert_eq!(verdict(&[Some((5, "a")), None, Some((5, "a"))]), Verdict::Equal);
-        assert_eq!(verdict(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), Verdict::Behind);
-        assert_eq!(verdict(&[Some((5, "a")), Some((4, "b")), Some((5, "c"))]), Verdict::Different);
-        assert_eq!(verdict(&[Some((5, "a")), None, None]), Verdict::TooFew);
+        assert_eq!(compare(&[Some((5, "a")), None, Some((5, "a"))]), HashComparison::Equal);
+        assert_eq!(compare(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), HashComparison::Lagging);
+        assert_eq!(compare(&[Some((5, "a")), Some((4, "b")), Some((5, "c"))]), HashComparison::Different);
+        assert_eq!(compare(&[Some((5, "a")), None, None]), HashComparison::TooFewNodes);
     }
 }

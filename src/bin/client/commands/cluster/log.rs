@@ -1,9 +1,9 @@
 //! `client log`: prints the most recent entries of the replicated log.
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::log_tail::ENTRIES_LIMIT;
+use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_base::units::parse::whole;
+use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::observe::LogTable;
 
 use crate::support::exit::{CommandError, Exit};
@@ -23,7 +23,7 @@ had alone when it was cut off is gone once the links are healed. Who opened or s
 `cloud-node log data/node-1` reads the files of a node that does not run.")]
 pub struct Arguments {
     /// Number of entries to show
-    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = whole(1..=ENTRIES_LIMIT))]
+    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]
     last: usize,
     /// Include entries that only advance the clock
     #[arg(long)]
@@ -40,29 +40,29 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let Arguments { last, all, node, output } = arguments;
     let cluster = target.open(None)?;
     let cluster = match node {
-        Some(node) => cluster.only(*node).await?,
+        Some(node) => cluster.for_node(*node).await?,
         None => cluster,
     };
-    let (mut ends, mut silent) = (Vec::new(), Vec::new());
-    for (address, answer) in cluster.log_ends(*last, *all).await {
-        match answer {
-            Ok(end) if node.is_none_or(|node| node == end.node) => ends.push(end),
+    let (mut tails, mut errors) = (Vec::new(), Vec::new());
+    for (address, response) in cluster.log_tails(*last, *all).await {
+        match response {
+            Ok(tail) if node.is_none_or(|node| node == tail.node) => tails.push(tail),
             Ok(_) => {}
-            Err(why) => silent.push(format!("{address}: {why}")),
+            Err(error) => errors.push(format!("{address}: {error}")),
         }
     }
-    if ends.is_empty() {
-        if let Some(refusal) = cluster.refusal() {
-            return Err(refusal.into());
+    if tails.is_empty() {
+        if let Some(rejection) = cluster.non_retryable_error() {
+            return Err(rejection.into());
         }
-        return Err(CommandError::new(Exit::Unavailable, format!("no node answers: {}", silent.join("; "))));
+        return Err(CommandError::new(Exit::Unavailable, format!("no node answers: {}", errors.join("; "))));
     }
-    let table = LogTable::of(&ends, *last);
+    let table = LogTable::from_tails(&tails, *last);
     match output {
         Format::Json => print_line(&json_line(&table)?)?,
         Format::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
-    for line in silent.iter().filter(|_| node.is_none()) {
+    for line in errors.iter().filter(|_| node.is_none()) {
         eprintln!("no log from {line}");
     }
     Ok(())

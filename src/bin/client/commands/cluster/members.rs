@@ -5,11 +5,11 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::Address;
 use image_cloud_base::protocol::membership::{
-    Change, ChangeRequest, LONGEST_WAIT_MS, MemberRole, MemberStatus, Members,
+    MAX_CATCH_UP_TIMEOUT_MS, MemberList, MemberRole, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
 };
 use image_cloud_base::time;
-use image_cloud_base::units::parse::duration;
-use image_cloud_client::{CHANGE_SLACK, Cluster};
+use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::{Format, json_line, new_table, print_line, print_table};
@@ -45,10 +45,10 @@ pub struct Arguments {
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
     /// Add a member to the cluster
-    Add(NewMember),
+    Add(NewMemberArguments),
     /// Replace a running or failed node with a new disk or machine, or update the address of a node that moved with its
     /// disk
-    Replace(NewMember),
+    Replace(NewMemberArguments),
     /// Remove a member from the cluster
     Remove {
         /// Node ID
@@ -58,7 +58,7 @@ pub enum Command {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub struct NewMember {
+pub struct NewMemberArguments {
     /// Node ID
     #[arg(value_name = "NODE")]
     pub node: NodeId,
@@ -69,51 +69,55 @@ pub struct NewMember {
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Option<Address>,
     /// Timeout for catching up with the log; after it, the node remains a learner
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = waiting_time)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_wait)]
     pub wait: Duration,
 }
 
 /// Parses `--wait`. The leader accepts at most one hour.
-fn waiting_time(text: &str) -> Result<Duration, String> {
-    let time = duration(text)?;
-    let longest = Duration::from_millis(LONGEST_WAIT_MS);
-    if time <= longest { Ok(time) } else { Err(format!("a change waits for at most 1h, not {text}")) }
+fn parse_wait(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    let max_wait = Duration::from_millis(MAX_CATCH_UP_TIMEOUT_MS);
+    if time <= max_wait { Ok(time) } else { Err(format!("a change waits for at most 1h, not {text}")) }
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Some(command) = &arguments.change else {
         let members = target.open(None)?.members().await?;
-        return show(&members, arguments.output);
+        return print_members(&members, arguments.output);
     };
-    let request = request(command);
+    let request = build_request(command);
     let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
     // Add the slack twice: once for the change itself and once for leader discovery.
-    let cluster = target.open(Some(wait + 2 * CHANGE_SLACK))?;
-    let changed = tokio::select! {
-        changed = cluster.change_members(&request) => changed?,
+    let cluster = target.open(Some(wait + 2 * MEMBERSHIP_CHANGE_TIMEOUT))?;
+    let response = tokio::select! {
+        response = cluster.change_members(&request) => response?,
         never = print_progress(&cluster, request.node) => match never {},
     };
-    eprintln!("{}", changed.done);
-    for warning in &changed.members.warnings {
+    eprintln!("{}", response.done);
+    for warning in &response.members.warnings {
         eprintln!("warning: {warning}");
     }
-    show(&changed.members, arguments.output)
+    print_members(&response.members, arguments.output)
 }
 
-fn request(command: &Command) -> ChangeRequest {
-    let of = |change, new: &NewMember| ChangeRequest {
+fn build_request(command: &Command) -> MembershipChangeRequest {
+    let request_for = |change, member: &NewMemberArguments| MembershipChangeRequest {
         change,
-        node: new.node,
-        address: Some(new.address.clone()),
-        peer_address: new.peer.clone(),
-        wait_ms: Some(new.wait.as_millis() as u64),
+        node: member.node,
+        address: Some(member.address.clone()),
+        peer_address: member.peer.clone(),
+        wait_ms: Some(member.wait.as_millis() as u64),
     };
     match command {
-        Command::Add(new) => of(Change::Add, new),
-        Command::Replace(new) => of(Change::Replace, new),
-        Command::Remove { node } => {
-            ChangeRequest { change: Change::Remove, node: *node, address: None, peer_address: None, wait_ms: None }
-        }
+        Command::Add(member) => request_for(MembershipChangeKind::Add, member),
+        Command::Replace(member) => request_for(MembershipChangeKind::Replace, member),
+        Command::Remove { node } => MembershipChangeRequest {
+            change: MembershipChangeKind::Remove,
+            node: *node,
+            address: None,
+            peer_address: None,
+            wait_ms: None,
+        },
     }
 }
 
@@ -129,7 +133,7 @@ async fn print_progress(cluster: &Cluster, node: NodeId) -> std::convert::Infall
     }
 }
 
-fn show(members: &Members, format: Format) -> Result<(), CommandError> {
+fn print_members(members: &MemberList, format: Format) -> Result<(), CommandError> {
     if format == Format::Json {
         return print_line(&json_line(members)?);
     }
@@ -141,7 +145,7 @@ fn show(members: &Members, format: Format) -> Result<(), CommandError> {
         let mut table = new_table();
         table.set_header(["NODE", "INCARNATION", "ROLE", "ADDRESS", "NODE ADDRESS", "SINCE", "LAST SEEN", "ENTRIES"]);
         for member in &members.members {
-            table.add_row(cells(member, members));
+            table.add_row(member_row(member, members));
         }
         table
     };
@@ -158,7 +162,7 @@ fn show(members: &Members, format: Format) -> Result<(), CommandError> {
 }
 
 /// Formats the time elapsed since `since_ms`, e.g. "5 min ago".
-fn age(now_ms: u64, since_ms: u64) -> String {
+fn format_age(now_ms: u64, since_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(since_ms) / 1000;
     match seconds {
         0..120 => format!("{seconds} s ago"),
@@ -168,10 +172,10 @@ fn age(now_ms: u64, since_ms: u64) -> String {
     }
 }
 
-fn cells(member: &MemberStatus, members: &Members) -> Vec<String> {
-    let ago = |milliseconds: u64| format!("{:.1} s ago", milliseconds as f64 / 1000.0);
+fn member_row(member: &MemberStatus, members: &MemberList) -> Vec<String> {
+    let format_ago = |milliseconds: u64| format!("{:.1} s ago", milliseconds as f64 / 1000.0);
     let last_seen = match member.last_seen_ms {
-        Some(milliseconds) => ago(milliseconds),
+        Some(milliseconds) => format_ago(milliseconds),
         None if member.node == members.node && member.entries.is_some() => "now".to_owned(),
         None => "-".to_owned(),
     };
@@ -181,7 +185,7 @@ fn cells(member: &MemberStatus, members: &Members) -> Vec<String> {
         member.role.to_string(),
         member.address.clone(),
         member.peer_address.clone(),
-        member.since_unix_ms.map_or_else(|| "the beginning".to_owned(), |since| age(time::unix_millis(), since)),
+        member.since_unix_ms.map_or_else(|| "the beginning".to_owned(), |since| format_age(time::unix_millis(), since)),
         last_seen,
         member.entries.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
     ]
@@ -192,9 +196,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_have_the_largest_unit_that_fits() {
-        let ages = [5_000, 150_000, 7_200_000, 200_000_000].map(|now| age(now, 0));
+    fn age_uses_largest_fitting_unit() {
+        let ages = [5_000, 150_000, 7_200_000, 200_000_000].map(|now| format_age(now, 0));
         assert_eq!(ages, ["5 s ago", "2 min ago", "2 h ago", "2 days ago"]);
-        assert_eq!(age(0, 5_000), "0 s ago", "clocks differ");
+        assert_eq!(format_age(0, 5_000), "0 s ago", "clocks differ");
     }
 }

@@ -1,8 +1,8 @@
 //! `client shutdown` and `client restart`: put a node on standby and bring it back.
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::units::format::count;
-use image_cloud_client::api::{Restarted, VotersLeft};
+use image_cloud_base::units::format::pluralize;
+use image_cloud_client::api::{RemainingVoters, RestartOutcome};
 use image_cloud_client::{AttemptError, ClientError, FailTarget};
 use serde_json::json;
 
@@ -49,47 +49,48 @@ pub struct RestartArguments {
 
 pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let node = cluster.node_of(arguments.node).await?;
-    let left = cluster.voters_left_without(node).await?;
-    if !arguments.yes && !left.are_enough() {
-        confirm_loss_of_majority(node, &left).await?;
+    let node = cluster.resolve_target(arguments.node).await?;
+    let remaining_voters = cluster.remaining_voters(node).await?;
+    if !arguments.yes && !remaining_voters.has_quorum() {
+        confirm_loss_of_majority(node, &remaining_voters).await?;
     }
     cluster.shut_down(node).await.map_err(|error| explain_connection_error(error, node))?;
-    if !arguments.yes && left.are_enough() && cluster.others_have_left(&left).await {
+    if !arguments.yes && remaining_voters.has_quorum() && cluster.has_lost_quorum_since(&remaining_voters).await {
         cluster.restart(node).await?;
         let text = format!(
             "another node was shut down at the same moment, and without both there is no majority: node {node} takes part again; to shut it down \
              all the same, add --yes"
         );
-        return Err(CommandError::new(Exit::Failed, text));
+        return Err(CommandError::new(Exit::Failure, text));
     }
     // Without a quorum there is no coordinator, even if a node briefly still reports itself as one.
-    let coordinator = if left.are_enough() { cluster.coordinator_other_than(node).await.ok() } else { None };
+    let coordinator =
+        if remaining_voters.has_quorum() { cluster.wait_for_new_coordinator(node).await.ok() } else { None };
     if arguments.output == Format::Json {
         return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
     }
-    let leads = coordinator.map_or_else(
+    let coordinator_status = coordinator.map_or_else(
         || "nobody coordinates, so nothing can be written".to_owned(),
         |coordinator| format!("node {} coordinates in term {}", coordinator.node, coordinator.term),
     );
-    eprintln!("node {node} stands by, {leads}; `client restart {node}` lets it take part again");
+    eprintln!("node {node} stands by, {coordinator_status}; `client restart {node}` lets it take part again");
     Ok(())
 }
 
 pub async fn restart(arguments: &RestartArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let node = cluster.node_of(arguments.node).await?;
-    let Restarted { stood_by, has_caught_up } =
+    let node = cluster.resolve_target(arguments.node).await?;
+    let RestartOutcome { stood_by, has_caught_up } =
         cluster.restart(node).await.map_err(|error| explain_connection_error(error, node))?;
     if arguments.output == Format::Json {
         return print_line(&json_line(&json!({ "node": node, "stood_by": stood_by }))?);
     }
-    let how = match (stood_by, has_caught_up) {
+    let status = match (stood_by, has_caught_up) {
         (false, _) => "is Active: it was not shut down, and nothing was done",
         (true, true) => "has caught up, and is Active",
         (true, false) => "takes part again; it catches up when there is a majority",
     };
-    eprintln!("node {node} {how}");
+    eprintln!("node {node} {status}");
     Ok(())
 }
 
@@ -104,11 +105,11 @@ fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
 }
 
 /// Prompts for confirmation before a shutdown that would break quorum.
-async fn confirm_loss_of_majority(node: NodeId, left: &VotersLeft) -> Result<(), CommandError> {
-    let nodes = count(left.taking_part.len() as u64, "node", "nodes");
-    let loss = format!(
+async fn confirm_loss_of_majority(node: NodeId, remaining_voters: &RemainingVoters) -> Result<(), CommandError> {
+    let nodes = pluralize(remaining_voters.taking_part.len() as u64, "node", "nodes");
+    let consequence = format!(
         "without node {node}, {nodes} would take part, and it takes {} to elect and to write anything",
-        left.majority
+        remaining_voters.majority
     );
-    confirm::agrees(&loss, "Shut it down all the same?").await
+    confirm::confirm(&consequence, "Shut it down all the same?").await
 }

@@ -7,15 +7,15 @@ use comfy_table::{Cell, CellAlignment, Color};
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::{NodeOverview, Overview};
 
 use crate::support::exit::CommandError;
-use crate::support::output::{Format, Room, fitting, json_line, new_table, print_line};
+use crate::support::output::{Format, TableLayout, fit_table, json_line, new_table, print_line};
 use crate::support::target::TargetArguments;
 
 /// ANSI sequence that clears the screen and moves the cursor to the top left.
-const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
+const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
@@ -34,34 +34,34 @@ pub struct Arguments {
     #[arg(short, long)]
     pub watch: bool,
     /// Refresh interval
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration, requires = "watch")]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration, requires = "watch")]
     pub every: Duration,
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     loop {
-        let mut overview = Overview::of(&cluster.status().await);
-        if overview.names_a_silent_coordinator() {
+        let mut overview = Overview::from_reports(&cluster.status().await);
+        if overview.is_coordinator_unreachable() {
             // The coordinator timed out. The other nodes may have elected a new one in the meantime.
-            overview = Overview::of(&cluster.status().await);
+            overview = Overview::from_reports(&cluster.status().await);
         }
         if arguments.output == Format::Table
             && !overview.nodes.iter().any(|row| row.answers)
-            && let Some(refusal) = cluster.refusal()
+            && let Some(rejection) = cluster.non_retryable_error()
         {
-            return Err(refusal.into());
+            return Err(rejection.into());
         }
-        let clear = arguments.watch && arguments.output == Format::Table && io::stdout().is_terminal();
+        let should_clear = arguments.watch && arguments.output == Format::Table && io::stdout().is_terminal();
         let text = match arguments.output {
             Format::Json => json_line(&overview)?,
-            Format::Table => text(&overview, terminal_width()),
+            Format::Table => render(&overview, terminal_width()),
         };
-        print_line(&format!("{}{text}", if clear { CLEAR } else { "" }))?;
+        print_line(&format!("{}{text}", if should_clear { CLEAR_SCREEN } else { "" }))?;
         if !arguments.watch {
             return match overview.nodes.iter().any(|row| row.answers) {
                 true => Ok(()),
-                false => Err(cluster.nobody_answers().into()),
+                false => Err(cluster.unavailable_error().into()),
             };
         }
         tokio::time::sleep(arguments.every.max(Duration::from_millis(50))).await;
@@ -69,8 +69,8 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 }
 
 /// Renders the heading, table and footer, fitting the table to `width` if possible.
-fn text(overview: &Overview, width: Option<u16>) -> String {
-    let table = |room| {
+fn render(overview: &Overview, width: Option<u16>) -> String {
+    let table = |layout| {
         let mut table = new_table();
         table.set_header([
             "NODE",
@@ -86,7 +86,7 @@ fn text(overview: &Overview, width: Option<u16>) -> String {
             "LAST SEEN",
         ]);
         for row in &overview.nodes {
-            table.add_row(cells(row, overview.coordinator, room));
+            table.add_row(node_row(row, overview.coordinator, layout));
         }
         for column in table.column_iter_mut().skip(4) {
             column.set_cell_alignment(CellAlignment::Right);
@@ -94,42 +94,45 @@ fn text(overview: &Overview, width: Option<u16>) -> String {
         table
     };
     let [term, load, queue, done, commit, lag] = [4, 5, 6, 7, 8, 9];
-    let table = fitting(table, &[done, term, commit, queue, lag, load], width);
+    let table = fit_table(table, &[done, term, commit, queue, lag, load], width);
     let problems = overview.nodes.iter().filter_map(|row| {
         let (address, problem) = (row.address.as_ref()?, row.problem.as_ref()?);
         Some(format!("\n{address}: {problem}"))
     });
     let faults = overview.nodes.iter().filter_map(|row| {
         let status = row.status.as_ref().filter(|status| !status.faults.is_empty())?;
-        Some(format!("\nnode {}: {}", status.node, network_faults::in_words(&status.faults)))
+        Some(format!("\nnode {}: {}", status.node, network_faults::format_faults(&status.faults)))
     });
-    let below = problems.chain(faults).chain(overview.advice().into_iter().map(|line| format!("\n{line}")));
-    format!("{}\n{table}{}", overview.heading(), below.collect::<String>())
+    let footer = problems.chain(faults).chain(overview.advice().into_iter().map(|line| format!("\n{line}")));
+    format!("{}\n{table}{}", overview.heading(), footer.collect::<String>())
 }
 
-fn cells(row: &NodeOverview, coordinator: Option<Leadership>, room: Room) -> Vec<Cell> {
+fn node_row(row: &NodeOverview, coordinator: Option<Leadership>, layout: TableLayout) -> Vec<Cell> {
     let dash = || "-".to_owned();
-    let own = |value: fn(&NodeStatus) -> String| row.status.as_ref().map_or_else(dash, value);
+    let status_field = |value: fn(&NodeStatus) -> String| row.status.as_ref().map_or_else(dash, value);
     let state = row.state.map_or_else(dash, |state| state.to_string());
-    let stands_by = row.status.as_ref().is_some_and(|status| status.stands_by);
+    let is_standby = row.status.as_ref().is_some_and(|status| status.stands_by);
     let (state, color) = match (row.answers, row.state) {
-        _ if stands_by => ("stands by".to_owned(), Color::Yellow),
+        _ if is_standby => ("stands by".to_owned(), Color::Yellow),
         (true, Some(NodeState::Active)) => (state, Color::Green),
         (true, Some(NodeState::Recovering | NodeState::Stopping)) => (state, Color::Yellow),
         (true, _) => (state, Color::Red),
-        (false, Some(_)) if room == Room::Enough => (format!("no answer (was {state})"), Color::Red),
+        (false, Some(_)) if layout == TableLayout::Full => (format!("no answer (was {state})"), Color::Red),
         (false, _) => ("no answer".to_owned(), Color::Red),
     };
-    let leads = row.node.is_some() && coordinator.map(|leadership| leadership.node) == row.node;
-    let role = own(|status| status.role.to_string());
+    let is_coordinator = row.node.is_some() && coordinator.map(|leadership| leadership.node) == row.node;
+    let role = status_field(|status| status.role.to_string());
     // If no node has a coordinator, the heading already reports it.
-    let alone_ms = row.status.as_ref().and_then(|status| status.without_quorum_ms).filter(|_| coordinator.is_some());
-    let role = match (row.is_cut_off(coordinator), leads && row.answers, alone_ms, room) {
-        (true, _, _, Room::Enough) => "cut off, commits nothing".to_owned(),
-        (true, _, _, Room::Little) | (false, false, Some(_), Room::Little) => "cut off".to_owned(),
-        (false, true, _, Room::Enough) => format!("{role} [COORDINATOR]"),
-        (false, true, _, Room::Little) => "coordinator".to_owned(),
-        (false, false, Some(alone_ms), Room::Enough) => format!("no coordinator for {} s", alone_ms / 1000),
+    let no_quorum_ms =
+        row.status.as_ref().and_then(|status| status.without_quorum_ms).filter(|_| coordinator.is_some());
+    let role = match (row.is_stale_leader(coordinator), is_coordinator && row.answers, no_quorum_ms, layout) {
+        (true, _, _, TableLayout::Full) => "cut off, commits nothing".to_owned(),
+        (true, _, _, TableLayout::Compact) | (false, false, Some(_), TableLayout::Compact) => "cut off".to_owned(),
+        (false, true, _, TableLayout::Full) => format!("{role} [COORDINATOR]"),
+        (false, true, _, TableLayout::Compact) => "coordinator".to_owned(),
+        (false, false, Some(no_quorum_ms), TableLayout::Full) => {
+            format!("no coordinator for {} s", no_quorum_ms / 1000)
+        }
         (false, false, None, _) => role,
     };
     let last_seen = match (row.answers, row.last_seen_ms) {
@@ -142,11 +145,11 @@ fn cells(row: &NodeOverview, coordinator: Option<Leadership>, room: Room) -> Vec
         Cell::new(row.address.as_deref().map_or("-", |address| address.trim_start_matches("http://"))),
         Cell::new(state).fg(color),
         Cell::new(role),
-        Cell::new(own(|status| status.term.to_string())),
+        Cell::new(status_field(|status| status.term.to_string())),
         Cell::new(row.load.map_or_else(dash, |load| load.to_string())),
-        Cell::new(own(|status| format!("{}+{}", status.running, status.queued))),
-        Cell::new(own(|status| status.jobs_done.to_string())),
-        Cell::new(own(|status| status.commit.to_string())),
+        Cell::new(status_field(|status| format!("{}+{}", status.running, status.queued))),
+        Cell::new(status_field(|status| status.jobs_done.to_string())),
+        Cell::new(status_field(|status| status.commit.to_string())),
         Cell::new(row.lag.map_or_else(dash, |lag| lag.to_string())),
         Cell::new(last_seen),
     ]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::state_sync::FailCommand;
 use image_cloud_base::units::format;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::FailTarget;
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub struct Arguments {
     #[arg(value_name = "NODE")]
     pub node: FailTarget,
     /// Duration of the failure, e.g. 500ms, 5s or 2m (maximum 10m)
-    #[arg(long = "for", value_name = "TIME", value_parser = failure_time)]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_failure_duration)]
     pub duration: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -32,10 +32,10 @@ pub struct Arguments {
 }
 
 /// Parses a failure duration. Nodes accept 1 ms to 10 minutes.
-fn failure_time(text: &str) -> Result<Duration, String> {
-    let time = duration(text)?;
-    let limits = Duration::from_millis(1)..=FailCommand::LONGEST;
-    if limits.contains(&time) { Ok(time) } else { Err(format!("a failure lasts from 1ms to 10m, not {text}")) }
+fn parse_failure_duration(text: &str) -> Result<Duration, String> {
+    let parsed = parse_duration(text)?;
+    let valid_range = Duration::from_millis(1)..=FailCommand::MAX_DURATION;
+    if valid_range.contains(&parsed) { Ok(parsed) } else { Err(format!("a failure lasts from 1ms to 10m, not {text}")) }
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -44,6 +44,6 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     if arguments.output == Format::Json {
         return print_line(&json_line(&json!({ "node": node, "duration_ms": duration_ms }))?);
     }
-    eprintln!("node {node} fails for {}", format::duration(arguments.duration));
+    eprintln!("node {node} fails for {}", format::format_duration(arguments.duration));
     Ok(())
 }

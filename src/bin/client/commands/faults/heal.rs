@@ -1,6 +1,6 @@
 //! `client heal`: clears all simulated link faults.
 
-use crate::commands::faults::network_faults::{Faults, Present, names};
+use crate::commands::faults::network_faults::{Faults, LinkFaultEditor, format_node_ids};
 use crate::support::exit::CommandError;
 use crate::support::output::Format;
 use crate::support::target::TargetArguments;
@@ -19,9 +19,9 @@ pub struct Arguments {
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let mut present = Present::look(&cluster).await?;
-    present.faults = Faults::default();
-    let nodes = present.nodes();
-    present.tell(&cluster, &nodes, "the healing").await?;
-    present.say(&format!("healed: all links of nodes {}", names(&nodes)), arguments.output)
+    let mut state = LinkFaultEditor::load(&cluster).await?;
+    state.faults = Faults::default();
+    let nodes = state.nodes();
+    state.apply(&cluster, &nodes, "the healing").await?;
+    state.print_result(&format!("healed: all links of nodes {}", format_node_ids(&nodes)), arguments.output)
 }

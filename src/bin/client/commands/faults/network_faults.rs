@@ -15,13 +15,13 @@ use image_cloud_client::{ClientError, Cluster, NodeReport};
 
 /// Two or more disjoint groups of nodes, e.g. `1,2/3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Groups(Vec<BTreeSet<NodeId>>);
+pub struct NodeGroups(Vec<BTreeSet<NodeId>>);
 
-impl FromStr for Groups {
+impl FromStr for NodeGroups {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut named = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let mut groups = Vec::new();
         for part in text.split('/') {
             if part.is_empty() {
@@ -30,7 +30,7 @@ impl FromStr for Groups {
             let group: BTreeSet<NodeId> = part.split(',').map(str::parse).collect::<Result<_, _>>()?;
             for node in part.split(',').map(str::parse) {
                 let node: NodeId = node?;
-                if !named.insert(node) {
+                if !seen.insert(node) {
                     return Err(format!("node {node} is named twice: each node is in one group"));
                 }
             }
@@ -39,18 +39,18 @@ impl FromStr for Groups {
         if groups.len() < 2 {
             return Err(format!("\"{text}\" is one group: name at least two, with a slash between, as in 1,2/3"));
         }
-        Ok(Groups(groups))
+        Ok(NodeGroups(groups))
     }
 }
 
-impl fmt::Display for Groups {
+impl fmt::Display for NodeGroups {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups: Vec<String> = self.0.iter().map(|group| names(group).replace(", ", ",")).collect();
+        let groups: Vec<String> = self.0.iter().map(|group| format_node_ids(group).replace(", ", ",")).collect();
         formatter.write_str(&groups.join(" / "))
     }
 }
 
-impl Groups {
+impl NodeGroups {
     /// Returns the union of all groups.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.0.iter().flatten().copied().collect()
@@ -73,59 +73,59 @@ impl Groups {
 }
 
 /// Formats node IDs as a comma-separated list.
-pub fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+pub fn format_node_ids<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     nodes.into_iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The cluster's current link faults and node reachability, loaded so that a command can modify and apply the faults.
-pub struct Present {
+pub struct LinkFaultEditor {
     /// Known nodes, each with the reason it is unreachable, or `None` if it is reachable.
     nodes: BTreeMap<NodeId, Option<String>>,
     /// Nodes put on standby by `client shutdown`. They have no link faults when they rejoin.
-    standing_by: BTreeSet<NodeId>,
+    standby_nodes: BTreeSet<NodeId>,
     /// Unreachable addresses whose node ID is unknown.
     unknown_addresses: Vec<String>,
-    /// The active faults. Commands modify them before calling [`Present::tell`].
+    /// The active faults. Commands modify them before calling [`LinkFaultEditor::apply`].
     pub faults: Faults,
 }
 
-impl Present {
+impl LinkFaultEditor {
     /// Queries the status of all nodes.
     ///
     /// # Errors
     /// Fails if no node responds.
-    pub async fn look(cluster: &Cluster) -> Result<Present, CommandError> {
+    pub async fn load(cluster: &Cluster) -> Result<LinkFaultEditor, CommandError> {
         let reports = cluster.status().await;
         if reports.iter().all(|report| report.result.is_err()) {
-            return Err(cluster.nobody_answers().into());
+            return Err(cluster.unavailable_error().into());
         }
-        Ok(Present::of(&reports))
+        Ok(LinkFaultEditor::from_reports(&reports))
     }
 
-    fn of(reports: &[NodeReport]) -> Present {
-        let mut present = Present {
+    fn from_reports(reports: &[NodeReport]) -> LinkFaultEditor {
+        let mut editor = LinkFaultEditor {
             nodes: BTreeMap::new(),
-            standing_by: BTreeSet::new(),
+            standby_nodes: BTreeSet::new(),
             unknown_addresses: Vec::new(),
-            faults: Faults::standing(reports),
+            faults: Faults::from_reports(reports),
         };
         for report in reports {
             match (&report.result, report.node) {
                 (Ok(status), _) => {
-                    present.nodes.insert(status.node, None);
-                    present.standing_by.extend(status.stands_by.then_some(status.node));
+                    editor.nodes.insert(status.node, None);
+                    editor.standby_nodes.extend(status.stands_by.then_some(status.node));
                     for peer in &status.peers {
                         let reason = "it is at none of the addresses that answered; name it with --nodes".to_owned();
-                        present.nodes.entry(peer.node).or_insert(Some(reason));
+                        editor.nodes.entry(peer.node).or_insert(Some(reason));
                     }
                 }
-                (Err(problem), Some(node)) => {
-                    present.nodes.insert(node, Some(problem.clone()));
+                (Err(error), Some(node)) => {
+                    editor.nodes.insert(node, Some(error.clone()));
                 }
-                (Err(problem), None) => present.unknown_addresses.push(format!("{}: {problem}", report.address)),
+                (Err(error), None) => editor.unknown_addresses.push(format!("{}: {error}", report.address)),
             }
         }
-        present
+        editor
     }
 
     /// Returns all known nodes, including unreachable ones.
@@ -137,10 +137,10 @@ impl Present {
     ///
     /// # Errors
     /// Reports the first unknown node (exit code 3).
-    pub fn check(&self, named: &BTreeSet<NodeId>) -> Result<(), CommandError> {
+    pub fn ensure_known(&self, requested: &BTreeSet<NodeId>) -> Result<(), CommandError> {
         let known = self.nodes();
-        match named.difference(&known).next() {
-            Some(&node) => Err(ClientError::UnknownNode { node, known: names(&known) }.into()),
+        match requested.difference(&known).next() {
+            Some(&node) => Err(ClientError::UnknownNode { node, known: format_node_ids(&known) }.into()),
             None => Ok(()),
         }
     }
@@ -148,37 +148,37 @@ impl Present {
     /// Sends each of `nodes` its link faults, concurrently.
     ///
     /// # Errors
-    /// Lists the nodes that could not be updated (exit code 4); all others were updated. `what` names the partially
+    /// Lists the nodes that could not be updated (exit code 4); all others were updated. `change` names the partially
     /// applied change, e.g. "the partition".
-    pub async fn tell(&self, cluster: &Cluster, nodes: &BTreeSet<NodeId>, what: &str) -> Result<(), CommandError> {
-        let tell = async |node: NodeId| match self.nodes.get(&node) {
-            Some(Some(problem)) => Some(format!("node {node}: {problem}")),
-            _ if self.standing_by.contains(&node) && self.faults.of(node).is_empty() => None,
+    pub async fn apply(&self, cluster: &Cluster, nodes: &BTreeSet<NodeId>, change: &str) -> Result<(), CommandError> {
+        let apply_to_node = async |node: NodeId| match self.nodes.get(&node) {
+            Some(Some(error)) => Some(format!("node {node}: {error}")),
+            _ if self.standby_nodes.contains(&node) && self.faults.for_node(node).is_empty() => None,
             _ => {
-                let result = cluster.set_faults(node, &self.faults.of(node)).await;
+                let result = cluster.set_faults(node, &self.faults.for_node(node)).await;
                 result.err().map(|error| format!("node {node}: {error}"))
             }
         };
-        let answers = join_all(nodes.iter().map(|node| tell(*node))).await;
-        let failed: Vec<String> = answers.into_iter().flatten().chain(self.unknown_addresses.iter().cloned()).collect();
+        let errors = join_all(nodes.iter().map(|node| apply_to_node(*node))).await;
+        let failed: Vec<String> = errors.into_iter().flatten().chain(self.unknown_addresses.iter().cloned()).collect();
         if failed.is_empty() {
             return Ok(());
         }
         let text = format!(
-            "{what} is partial, since not every node could be told ({}): repeat it when they answer",
+            "{change} is partial, since not every node could be told ({}): repeat it when they answer",
             failed.join("; ")
         );
         Err(CommandError::new(Exit::Unavailable, text))
     }
 
-    /// Prints `done`, or, in JSON format, each node's current faults as in `client status`.
-    pub fn say(&self, done: &str, format: Format) -> Result<(), CommandError> {
+    /// Prints `message`, or, in JSON format, each node's current faults as in `client status`.
+    pub fn print_result(&self, message: &str, format: Format) -> Result<(), CommandError> {
         if format == Format::Json {
             let nodes: Vec<_> =
-                self.nodes.keys().map(|&node| json!({ "node": node, "faults": self.faults.of(node) })).collect();
+                self.nodes.keys().map(|&node| json!({ "node": node, "faults": self.faults.for_node(node) })).collect();
             return print_line(&json_line(&json!({ "nodes": nodes }))?);
         }
-        eprintln!("{done}");
+        eprintln!("{message}");
         Ok(())
     }
 }

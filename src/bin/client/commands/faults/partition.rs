@@ -1,6 +1,6 @@
 //! `client partition`: simulates a network partition by cutting links between nodes.
 
-use crate::commands::faults::network_faults::{Groups, Present, names};
+use crate::commands::faults::network_faults::{LinkFaultEditor, NodeGroups, format_node_ids};
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::Format;
 use crate::support::target::TargetArguments;
@@ -21,7 +21,7 @@ node could not be told: the partition is partial then.")]
 pub struct Arguments {
     /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
-    pub groups: Groups,
+    pub groups: NodeGroups,
     /// Cut only these links and leave unlisted nodes connected
     #[arg(long)]
     pub only: bool,
@@ -41,23 +41,24 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         return Err(CommandError::new(Exit::Usage, text));
     }
     let cluster = target.open(None)?;
-    let mut present = Present::look(&cluster).await?;
-    present.check(&groups.nodes())?;
-    let nodes = present.nodes();
-    let mut unnamed = nodes.clone();
-    unnamed.retain(|node| !groups.nodes().contains(node));
-    if !arguments.only && !arguments.one_way && !unnamed.is_empty() {
-        let text = format!("node {} is in no group: put every node into one, or use --only", names(&unnamed));
+    let mut editor = LinkFaultEditor::load(&cluster).await?;
+    editor.ensure_known(&groups.nodes())?;
+    let nodes = editor.nodes();
+    let mut ungrouped = nodes.clone();
+    ungrouped.retain(|node| !groups.nodes().contains(node));
+    if !arguments.only && !arguments.one_way && !ungrouped.is_empty() {
+        let text =
+            format!("node {} is in no group: put every node into one, or use --only", format_node_ids(&ungrouped));
         return Err(CommandError::new(Exit::Usage, text));
     }
-    present.faults.join();
-    for (one, other) in groups.pairs() {
-        present.faults.cut(one, other);
+    editor.faults.join();
+    for (from, to) in groups.pairs() {
+        editor.faults.cut(from, to);
         if !arguments.one_way {
-            present.faults.cut(other, one);
+            editor.faults.cut(to, from);
         }
     }
-    present.tell(&cluster, &nodes, "the partition").await?;
-    let how = if arguments.one_way { "cut one way" } else { "cut" };
-    present.say(&format!("{how}: {groups}; `client heal` ends it"), arguments.output)
+    editor.apply(&cluster, &nodes, "the partition").await?;
+    let action = if arguments.one_way { "cut one way" } else { "cut" };
+    editor.print_result(&format!("{action}: {groups}; `client heal` ends it"), arguments.output)
 }

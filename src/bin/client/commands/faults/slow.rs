@@ -5,9 +5,9 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::network_faults::LinkFault;
 use image_cloud_base::units::format;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 
-use crate::commands::faults::network_faults::{Groups, Present};
+use crate::commands::faults::network_faults::{LinkFaultEditor, NodeGroups};
 use crate::support::exit::{CommandError, Exit};
 use crate::support::output::Format;
 use crate::support::target::TargetArguments;
@@ -29,15 +29,15 @@ links are as before then."
 pub struct Arguments {
     /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
-    pub groups: Groups,
+    pub groups: NodeGroups,
     /// Latency added to each message, up to 10s
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub delay: Option<Duration>,
     /// Maximum random deviation from the delay, up to the delay itself
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "delay")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "delay")]
     pub jitter: Option<Duration>,
     /// Percentage of messages to drop, e.g. 5%
-    #[arg(long, value_name = "PERCENT", value_parser = percentage)]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percentage)]
     pub loss: Option<f64>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -45,7 +45,7 @@ pub struct Arguments {
 }
 
 /// Parses `5%` into a probability.
-fn percentage(text: &str) -> Result<f64, String> {
+fn parse_percentage(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
     match number.filter(|number| (0.0..=100.0).contains(number)) {
         Some(number) => Ok(number / 100.0),
@@ -56,19 +56,19 @@ fn percentage(text: &str) -> Result<f64, String> {
 impl Arguments {
     fn fault(&self) -> Result<LinkFault, CommandError> {
         let milliseconds = |time: Option<Duration>| time.map_or(0, |time| time.as_millis() as u64);
-        let words = |milliseconds| format::duration(Duration::from_millis(milliseconds));
+        let format_ms = |milliseconds| format::format_duration(Duration::from_millis(milliseconds));
         let (delay_ms, jitter_ms) = (milliseconds(self.delay), milliseconds(self.jitter));
-        if delay_ms > LinkFault::LONGEST_DELAY_MS {
+        if delay_ms > LinkFault::MAX_DELAY_MS {
             return Err(CommandError::new(
                 Exit::Usage,
-                format!("--delay is {}, at most 10s are allowed", words(delay_ms)),
+                format!("--delay is {}, at most 10s are allowed", format_ms(delay_ms)),
             ));
         }
         if jitter_ms > delay_ms {
             let text = format!(
                 "--jitter is {}, more than --delay, which is {}: nothing arrives early",
-                words(jitter_ms),
-                words(delay_ms)
+                format_ms(jitter_ms),
+                format_ms(delay_ms)
             );
             return Err(CommandError::new(Exit::Usage, text));
         }
@@ -79,14 +79,14 @@ impl Arguments {
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let (groups, fault) = (&arguments.groups, arguments.fault()?);
     let cluster = target.open(None)?;
-    let mut present = Present::look(&cluster).await?;
-    present.check(&groups.nodes())?;
-    for (one, other) in groups.pairs() {
-        present.faults.slow(one, other, fault);
-        present.faults.slow(other, one, fault);
+    let mut editor = LinkFaultEditor::load(&cluster).await?;
+    editor.ensure_known(&groups.nodes())?;
+    for (from, to) in groups.pairs() {
+        editor.faults.slow(from, to, fault);
+        editor.faults.slow(to, from, fault);
     }
-    present.tell(&cluster, &groups.nodes(), "the slow-down").await?;
-    present.say(&format!("slow: {groups}; `client heal` ends it"), arguments.output)
+    editor.apply(&cluster, &groups.nodes(), "the slow-down").await?;
+    editor.print_result(&format!("slow: {groups}; `client heal` ends it"), arguments.output)
 }
 
 #[cfg(test)]
@@ -94,18 +94,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loss_is_a_percentage() {
-        assert_eq!(percentage("5%"), Ok(0.05));
-        assert_eq!(percentage("0%"), Ok(0.0));
-        assert_eq!(percentage("100%"), Ok(1.0));
+    fn loss_parses_as_percentage() {
+        assert_eq!(parse_percentage("5%"), Ok(0.05));
+        assert_eq!(parse_percentage("0%"), Ok(0.0));
+        assert_eq!(parse_percentage("100%"), Ok(1.0));
         for text in ["5", "%", "-1%", "101%", "NaN%", "a%", "5 %"] {
-            assert!(percentage(text).is_err(), "{text}");
+            assert!(parse_percentage(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn more_jitter_than_delay_is_wrong_usage() {
-        let of = |delay, jitter| {
+    fn jitter_above_delay_is_usage_error() {
+        let build_fault = |delay, jitter| {
             let arguments = Arguments {
                 groups: "1/2".parse().unwrap(),
                 delay: Some(Duration::from_millis(delay)),
@@ -115,8 +115,8 @@ mod tests {
             };
             arguments.fault().map(|fault| (fault.delay_ms, fault.jitter_ms)).map_err(|error| error.exit)
         };
-        assert_eq!(of(50, 10).unwrap(), (50, 10));
-        assert_eq!(of(10, 50).unwrap_err(), Exit::Usage);
-        assert_eq!(of(10_001, 0).unwrap_err(), Exit::Usage);
+        assert_eq!(build_fault(50, 10).unwrap(), (50, 10));
+        assert_eq!(build_fault(10, 50).unwrap_err(), Exit::Usage);
+        assert_eq!(build_fault(10_001, 0).unwrap_err(), Exit::Usage);
     }
 }

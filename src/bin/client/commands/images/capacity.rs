@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use crate::support::batch::show_values;
+use crate::support::batch::run_and_print_values;
 use crate::support::exit::CommandError;
-use crate::support::files::{self, PicturesArgument};
+use crate::support::files::{self, InputImagesArgument};
 use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
@@ -16,7 +16,7 @@ Examples:
 The picture is a PNG, JPEG or WebP.")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
@@ -24,7 +24,6 @@ pub struct Arguments {
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let limits = target.limits();
-    let measure =
-        async |picture: &Path| Ok(image_cloud_image::capacity(&files::read_original(picture, &limits)?, &limits)?);
-    show_values(arguments.pictures.paths(), "measured", arguments.output, measure).await
+    let measure = async |path: &Path| Ok(image_cloud_image::capacity(&files::read_original(path, &limits)?, &limits)?);
+    run_and_print_values(arguments.pictures.paths(), "measured", arguments.output, measure).await
 }

@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, ClusterKeys};
-use image_cloud_client::sharing::output_file::is_directory;
-use image_cloud_image::{ClusterKey, KeyRing, Unsealed};
+use image_cloud_client::sharing::output_file::ensure_output_directory;
+use image_cloud_image::{ClusterKey, KeyRing, UnsealedImage};
 
-use crate::support::batch::ask;
+use crate::support::batch::run_per_image;
 use crate::support::exit::CommandError;
-use crate::support::files::PicturesArgument;
-use crate::support::image_job::{OutputArguments, one_file_for_several};
+use crate::support::files::InputImagesArgument;
+use crate::support::image_job::{OutputArguments, single_output_error};
 use crate::support::keystore::StoreArguments;
-use crate::support::output::size;
+use crate::support::output::format_size;
 use crate::support::sealed_files;
 use crate::support::target::TargetArguments;
 
@@ -27,7 +27,7 @@ Without -o the result is decrypted_NAME in this directory, with the name that th
 next number.")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Cluster key file (old keys in the same directory are also used, but retired keys are not)
     #[arg(long, value_name = "PATH")]
     pub cluster_key: PathBuf,
@@ -43,43 +43,44 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let old = old.into_iter().map(|key| ClusterKey::new(key.0));
     let keys = KeyRing::new(ClusterKey::new(current.0), old, retired);
     let limits = target.limits();
-    let pictures = arguments.pictures.locked()?;
-    if let (Some(place), [_, _, ..]) = (&arguments.output.output, &pictures[..])
-        && !is_directory(place)?
+    let inputs = arguments.pictures.sealed_paths()?;
+    if let (Some(output_path), [_, _, ..]) = (&arguments.output.output, &inputs[..])
+        && !ensure_output_directory(output_path)?
     {
-        return Err(one_file_for_several(place, pictures.len(), "opened/"));
+        return Err(single_output_error(output_path, inputs.len(), "opened/"));
     }
-    let open = async |picture: &Path| {
-        let file = sealed_files::file(picture, &arguments.store, target)?;
-        let opened = image_cloud_image::unseal_under(&file, &keys, &limits)?;
-        let place = arguments.output.sink(&default_name(&opened))?.write(&opened.original)?;
-        Ok(format!("opened {}: {} ({})", picture.display(), place.name(), size(opened.original.len())))
+    let decrypt = async |path: &Path| {
+        let file = sealed_files::read_bytes(path, &arguments.store, target)?;
+        let unsealed = image_cloud_image::unseal_with_key_ring(&file, &keys, &limits)?;
+        let destination = arguments.output.sink(&default_name(&unsealed))?.write(&unsealed.original)?;
+        Ok(format!("opened {}: {} ({})", path.display(), destination.name(), format_size(unsealed.original.len())))
     };
-    ask(&pictures, open, |(_, line)| eprintln!("{line}")).await.summary("opened", "pictures")
+    run_per_image(&inputs, decrypt, |(_, line)| eprintln!("{line}")).await.summarize("opened", "pictures")
 }
 
 /// Returns the default output name. The embedded name is untrusted, so it is sanitized.
-fn default_name(opened: &Unsealed) -> PathBuf {
-    format!("decrypted_{}", image_cloud_image::safe_file_name(&opened.name, &opened.original)).into()
+fn default_name(unsealed: &UnsealedImage) -> PathBuf {
+    format!("decrypted_{}", image_cloud_image::safe_file_name(&unsealed.name, &unsealed.original)).into()
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_image::Terms;
+    use image_cloud_image::AccessTerms;
 
     use super::*;
 
     #[test]
-    fn an_opened_picture_keeps_its_name_and_is_never_taken_for_a_page() {
-        for (sealed, expected) in [
+    fn default_name_always_has_image_extension() {
+        for (original_name, expected) in [
             ("cat.jpg", "decrypted_cat.jpg"),
             ("DSC1.JPEG", "decrypted_DSC1.JPEG"),
             ("image", "decrypted_image.jpg"),
             ("cat.html", "decrypted_cat.html.jpg"),
         ] {
-            let (name, media_type) = (sealed.to_owned(), "image/jpeg".to_owned());
-            let opened = Unsealed { original: b"\xff\xd8\xff".to_vec(), name, media_type, terms: Terms::default() };
-            assert_eq!(default_name(&opened), PathBuf::from(expected));
+            let (name, media_type) = (original_name.to_owned(), "image/jpeg".to_owned());
+            let unsealed =
+                UnsealedImage { original: b"\xff\xd8\xff".to_vec(), name, media_type, terms: AccessTerms::default() };
+            assert_eq!(default_name(&unsealed), PathBuf::from(expected));
         }
     }
 }

@@ -5,17 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::units::parse::duration;
-use image_cloud_client::Work;
-use image_cloud_client::sharing::Sharing;
+use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::JobSpec;
+use image_cloud_client::sharing::ShareOptions;
 use image_cloud_client::sharing::output_file::Sink;
 
-use crate::commands::sharing::rights::from_now;
+use crate::commands::sharing::rights::timestamp_after;
 use crate::support::exit::{CommandError, Exit};
-use crate::support::files::{self, PicturesArgument};
+use crate::support::files::{self, InputImagesArgument};
 use crate::support::identity::KeyArguments;
-use crate::support::image_job::{DeadlineArguments, FormArgument, OutputArguments, send};
-use crate::support::seal::{Encryption, Owner, Readers, all_of, each_picture, places, readers};
+use crate::support::image_job::{DeadlineArguments, FormArgument, OutputArguments, run_job};
+use crate::support::seal::{
+    Encryption, OwnerSealer, Recipients, for_each_image, merge_recipients, parse_recipients, resolve_outputs,
+};
 use crate::support::target::TargetArguments;
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
@@ -37,16 +39,16 @@ encrypted_lsb_image.png, and that of several pictures locked_NAME.png; if there 
 cat.jpg` is the same as with --input.")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Owner of the image, who has unlimited views and controls access
     #[arg(long, visible_alias = "user", value_name = "NAME")]
     pub owner: Option<String>,
     /// Recipients (name or ID) and their views, e.g. bob=3,carol=1 [default: owner only]
-    #[arg(long, value_name = "USER=VIEWS,…", requires = "owner", value_parser = readers)]
-    pub to: Vec<Readers>,
+    #[arg(long, value_name = "USER=VIEWS,…", requires = "owner", value_parser = parse_recipients)]
+    pub to: Vec<Recipients>,
     /// Lifetime of the permissions, e.g. 7d. After that, only the owner can ever open the image, and its history is
     /// deleted
-    #[arg(long, value_name = "TIME", requires = "owner", value_parser = duration)]
+    #[arg(long, value_name = "TIME", requires = "owner", value_parser = parse_duration)]
     pub expires: Option<Duration>,
     /// Let recipients return unused leased views (change this later with `client returns`)
     #[arg(long, requires = "owner")]
@@ -67,43 +69,48 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { pictures, owner, to, expires, leases_returnable, local, output, form, deadline, keys } = arguments;
-    let places = match (pictures.single(), &output.output) {
+    let destinations = match (pictures.single(), &output.output) {
         (Some(input), None) => vec![(input.to_owned(), output.sink(Path::new(DEFAULT_OUTPUT))?)],
-        _ => places(pictures.paths(), &output, |_| Path::new(""))?,
+        _ => resolve_outputs(pictures.paths(), &output, |_| Path::new(""))?,
     };
     pictures.check()?;
     let (limits, deadline) = (target.limits(), Some(deadline.deadline));
     let read = |input: &Path| {
-        let picture = files::read_original(input, &limits)?;
-        if image_cloud_image::begins_locked(&picture) {
-            let text = format!("{} is locked already: `client share` offers it to others", input.display());
-            return Err(CommandError::new(Exit::Failed, text));
+        let original = files::read_original(input, &limits)?;
+        if image_cloud_image::has_sealed_prefix(&original) {
+            let message = format!("{} is locked already: `client share` offers it to others", input.display());
+            return Err(CommandError::new(Exit::Failure, message));
         }
-        Ok(picture)
+        Ok(original)
     };
     let Some(name) = owner else {
         let cluster = target.open(deadline)?;
-        cluster.anyone_answers().await?;
-        let lock = async |input: &Path, picture: Bytes, sink: &Sink| {
-            Ok(send(input, picture, Work::Seal(form.into()), sink, &cluster, "locked").await?.line)
+        cluster.ping_any().await?;
+        let encrypt = async |input: &Path, original: Bytes, sink: &Sink| {
+            Ok(run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "locked").await?.line)
         };
-        return each_picture(&places, read, &cluster, lock).await;
+        return for_each_image(&destinations, read, &cluster, encrypt).await;
     };
-    let person = keys.open(Some(&name), target, deadline).await?;
-    let sharing = Sharing { to: all_of(&to)?, expires: expires.map(from_now), leases_returnable, form: form.into() };
+    let session = keys.open(Some(&name), target, deadline).await?;
+    let options = ShareOptions {
+        to: merge_recipients(&to)?,
+        expires: expires.map(timestamp_after),
+        leases_returnable,
+        form: form.into(),
+    };
     let encryption = if local { Encryption::Local } else { Encryption::Cluster };
-    let owner = Owner::new(Arc::new(person), sharing, encryption, limits.clone()).await?;
-    let lock = async |input: &Path, picture: Bytes, sink: &Sink| {
-        let locked = owner.lock(input, picture.clone(), sink).await?;
+    let owner = OwnerSealer::new(Arc::new(session), options, encryption, limits.clone()).await?;
+    let encrypt = async |input: &Path, original: Bytes, sink: &Sink| {
+        let sealed = owner.seal(input, original.clone(), sink).await?;
         // The image is already sealed, so failing to save its catalog entry is only a warning.
-        if let Err(error) = owner.keep(input, &picture, &locked) {
+        if let Err(error) = owner.add_to_catalog(input, &original, &sealed) {
             eprintln!(
                 "warning: the id of {} is not kept here, so changing its rights needs the file: {}",
                 input.display(),
-                error.text.unwrap_or_default()
+                error.message.unwrap_or_default()
             );
         }
-        Ok(locked.line)
+        Ok(sealed.line)
     };
-    each_picture(&places, read, &owner.person.cluster, lock).await
+    for_each_image(&destinations, read, &owner.session.cluster, encrypt).await
 }

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use image_cloud_base::id::ImageId;
-use image_cloud_image::Inspection;
+use image_cloud_image::SealedImageInfo;
 use serde::Serialize;
 
-use crate::support::batch::show_values;
+use crate::support::batch::run_and_print_values;
 use crate::support::exit::CommandError;
-use crate::support::files::PicturesArgument;
+use crate::support::files::InputImagesArgument;
 use crate::support::keystore::StoreArguments;
 use crate::support::output::Format;
 use crate::support::sealed_files;
@@ -21,7 +21,7 @@ Examples:
   client inspect 3f9a1c -o json    a picture that was locked here, by its id")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: Format,
@@ -34,15 +34,15 @@ struct InspectResult {
     /// The image ID used by commands and the cluster.
     image: ImageId,
     #[serde(flatten)]
-    seen: Inspection,
+    seen: SealedImageInfo,
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let limits = target.limits();
-    let inspect = async |picture: &Path| {
-        let file = sealed_files::file(picture, &arguments.store, target)?;
-        let image = image_cloud_image::header_of(&file, &limits)?.image_id();
+    let inspect = async |path: &Path| {
+        let file = sealed_files::read_bytes(path, &arguments.store, target)?;
+        let image = image_cloud_image::read_header(&file, &limits)?.image_id();
         Ok(InspectResult { image, seen: image_cloud_image::inspect(&file, &limits)? })
     };
-    show_values(&arguments.pictures.locked()?, "inspected", arguments.output, inspect).await
+    run_and_print_values(&arguments.pictures.sealed_paths()?, "inspected", arguments.output, inspect).await
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use image_cloud_base::protocol::job::Label;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::units::parse::whole;
-use image_cloud_client::{Cluster, Work};
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::{Cluster, JobSpec};
 
 use crate::support::exit::CommandError;
-use crate::support::files::{self, PictureArgument};
+use crate::support::files::{self, InputImageArgument};
 use crate::support::identity::UserArguments;
-use crate::support::image_job::{DeadlineArguments, OutputArguments, send, with_slow_notice};
+use crate::support::image_job::{DeadlineArguments, OutputArguments, run_job, with_slow_notice};
 use crate::support::target::TargetArguments;
 
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
@@ -25,12 +25,12 @@ Examples:
 The picture is a PNG, JPEG or WebP.")]
 pub struct Arguments {
     #[command(flatten)]
-    pub picture: PictureArgument,
+    pub picture: InputImageArgument,
     /// Users allowed to view the image, comma-separated
     #[arg(long, value_name = "NAMES", required = true)]
     pub to: Vec<String>,
     /// Number of views per user
-    #[arg(long, value_name = "N", value_parser = whole(0..=u64::MAX))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(0..=u64::MAX))]
     pub quota: u64,
     #[command(flatten)]
     pub output: OutputArguments,
@@ -47,20 +47,21 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let label = Label { usernames, quota: arguments.quota };
     let (input, deadline) = (arguments.picture.path(), Some(arguments.deadline.deadline));
     let image = files::read_original(input, &target.limits())?;
-    let send = async |cluster: &Cluster, work| {
-        let finished = with_slow_notice(cluster, send(input, image.clone(), work, &sink, cluster, "labelled")).await?;
-        eprintln!("{}", finished.line);
+    let submit = async |cluster: &Cluster, work| {
+        let processed =
+            with_slow_notice(cluster, run_job(input, image.clone(), work, &sink, cluster, "labelled")).await?;
+        eprintln!("{}", processed.line);
         Ok(())
     };
     if arguments.user.user.is_none() {
         let cluster = target.open(deadline)?;
-        cluster.anyone_answers().await?;
-        match send(&cluster, Work::Label(label.clone())).await {
+        cluster.ping_any().await?;
+        match submit(&cluster, JobSpec::Label(label.clone())).await {
             // The cluster requires authentication, so retry with a signed request.
-            Err(CommandError { refusal: Some(problem), .. }) if problem.code == ProblemCode::Unauthorized => {}
+            Err(CommandError { problem: Some(problem), .. }) if problem.code == ProblemCode::Unauthorized => {}
             result => return result,
         }
     }
-    let person = arguments.user.open(target, deadline).await?;
-    send(&person.cluster, Work::SignedLabel(label, Arc::new(person.signer().clone()))).await
+    let session = arguments.user.open(target, deadline).await?;
+    submit(&session.cluster, JobSpec::SignedLabel(label, Arc::new(session.signer().clone()))).await
 }

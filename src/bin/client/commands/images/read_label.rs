@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use crate::support::batch::ask;
+use crate::support::batch::run_per_image;
 use crate::support::exit::CommandError;
-use crate::support::files::{self, PicturesArgument};
+use crate::support::files::{self, InputImagesArgument};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -13,11 +13,11 @@ Examples:
   client read-label labelled_image.png")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let limits = target.limits();
-    let read = async |picture: &Path| Ok(image_cloud_image::read_label(&files::read(picture, &limits)?, &limits)?);
-    ask(arguments.pictures.paths(), read, |_| ()).await.print_json("read the labels of")
+    let read_one = async |path: &Path| Ok(image_cloud_image::read_label(&files::read(path, &limits)?, &limits)?);
+    run_per_image(arguments.pictures.paths(), read_one, |_| ()).await.print_json("read the labels of")
 }

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
-use image_cloud_base::units::parse::whole;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::output_file::{Existing, Sink};
-use image_cloud_client::{Answer, Cluster, Job, RequestFailed, Work};
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::output_file::{OverwritePolicy, Sink};
+use image_cloud_client::{Cluster, Job, JobError, JobOutput, JobSpec};
 
 use crate::commands::images::test_images;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::image_job::{DeadlineArguments, FormArgument};
-use crate::support::output::{print_line, size};
+use crate::support::output::{format_size, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -28,7 +28,7 @@ pub struct Arguments {
     #[arg(value_name = "CLIENT", value_parser = clap::value_parser!(u32).range(1..))]
     pub client: u32,
     /// Number of requests to send
-    #[arg(value_name = "REQUESTS", value_parser = whole::<u32>(1..=1_000_000))]
+    #[arg(value_name = "REQUESTS", value_parser = integer_parser::<u32>(1..=1_000_000))]
     pub requests: u32,
     /// Output directory [default: results/client-CLIENT]
     #[arg(long, value_name = "DIR")]
@@ -43,10 +43,10 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { client, requests, .. } = arguments;
     let cluster = target.open(Some(arguments.deadline.deadline))?;
-    cluster.anyone_answers().await?;
+    cluster.ping_any().await?;
     let directory = arguments.out.unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
     std::fs::create_dir_all(&directory).map_err(|error| {
-        CommandError::file(
+        CommandError::from_io(
             format!("cannot make {}", directory.display()),
             &error,
             "choose another directory with --out",
@@ -54,12 +54,12 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     })?;
 
     let start = now();
-    let mut by_node: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let mut jobs_by_node: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut last_failure = None;
     for number in 1..=requests {
         match send_one(&cluster, client, number, arguments.form, &directory).await? {
             Ok((line, node)) => {
-                *by_node.entry(node).or_default() += 1;
+                *jobs_by_node.entry(node).or_default() += 1;
                 print_line(&format!("request {number}/{requests}: {line}"))?;
             }
             Err(failure) => {
@@ -68,19 +68,19 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
             }
         }
     }
-    let answered: u32 = by_node.values().sum();
-    let shares: Vec<String> = by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
+    let succeeded: u32 = jobs_by_node.values().sum();
+    let per_node: Vec<String> = jobs_by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
     print_line(&format!(
-        "client {client}: {answered} of {requests} answered in {:.2} s ({}); results in {}",
+        "client {client}: {succeeded} of {requests} answered in {:.2} s ({}); results in {}",
         now().since(start).as_secs_f64(),
-        if shares.is_empty() { "no node".into() } else { shares.join(", ") },
+        if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },
         directory.display()
     ))?;
     match last_failure {
         None => Ok(()),
         // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
-        Some(failure) if answered == 0 => Err(CommandError { text: None, ..failure.into() }),
-        Some(_) => Err(CommandError::quiet(Exit::Failed)),
+        Some(failure) if succeeded == 0 => Err(CommandError { message: None, ..failure.into() }),
+        Some(_) => Err(CommandError::silent(Exit::Failure)),
     }
 }
 
@@ -92,36 +92,36 @@ async fn send_one(
     number: u32,
     form: FormArgument,
     directory: &Path,
-) -> Result<Result<(String, NodeId), RequestFailed>, CommandError> {
-    let picture = test_images::make(client, number)
-        .map_err(|error| CommandError::new(Exit::Failed, format!("cannot make a picture: {error}")))?;
-    let description = format!("{} ({})", picture.name, size(picture.file.len()));
-    let work = Work::Seal(form.into());
-    let job = Job { id: fresh_id(), image: picture.file.into(), name: picture.name, work };
+) -> Result<Result<(String, NodeId), JobError>, CommandError> {
+    let image = test_images::generate(client, number)
+        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot make a picture: {error}")))?;
+    let description = format!("{} ({})", image.name, format_size(image.file.len()));
+    let work = JobSpec::Seal(form.into());
+    let job = Job { id: new_request_id(), image: image.file.into(), name: image.name, work };
     let start = now();
-    let answer = match cluster.run(job).await {
-        Ok(answer) => answer,
+    let job_output = match cluster.run(job).await {
+        Ok(job_output) => job_output,
         Err(failure) => return Ok(Err(failure)),
     };
-    let took = now().since(start);
+    let elapsed = now().since(start);
     let path = directory.join(format!("request-{number}.png"));
-    Sink::check(&path, Existing::Replace)?.write(&answer.image)?;
+    Sink::check(&path, OverwritePolicy::Replace)?.write(&job_output.image)?;
     let line = format!(
         "{description} -> {} ({}), node {}, {}, {:.1} ms",
         path.display(),
-        size(answer.image.len()),
-        answer.node,
-        describe_placement(&answer),
-        took.as_secs_f64() * 1e3
+        format_size(job_output.image.len()),
+        job_output.node,
+        describe_placement(&job_output),
+        elapsed.as_secs_f64() * 1e3
     );
-    Ok(Ok((line, answer.node)))
+    Ok(Ok((line, job_output.node)))
 }
 
 /// Describes how the request was placed and which attempts failed, e.g. "placed by the coordinator after busy,
 /// timeout".
-fn describe_placement(answer: &Answer) -> String {
-    let placed_by = answer.attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
-    let failures: Vec<&str> = answer.attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
+fn describe_placement(job_output: &JobOutput) -> String {
+    let placed_by = job_output.attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
+    let failures: Vec<&str> = job_output.attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
     match failures.is_empty() {
         true => format!("placed by the {placed_by}"),
         false => format!("placed by the {placed_by} after {}", failures.join(", ")),

@@ -10,30 +10,30 @@ use rand::{RngExt, SeedableRng};
 const WIDTH: u32 = 640;
 const HEIGHT: u32 = 480;
 
-pub struct Picture {
+pub struct TestImage {
     pub name: String,
     pub file: Vec<u8>,
 }
 
 /// Draws hills under a sky, with photo-like noise. Even-numbered requests get a JPEG, odd-numbered ones a PNG.
-pub fn make(client: u32, request: u32) -> Result<Picture, ImageError> {
-    let mut generator = StdRng::seed_from_u64(u64::from(client) << 32 | u64::from(request));
-    let sky: [u8; 3] = generator.random();
-    let ground: [u8; 3] = generator.random();
-    let (waves, phase) = (generator.random_range(1.0..4.0_f32), generator.random_range(0.0..6.0_f32));
+pub fn generate(client: u32, request: u32) -> Result<TestImage, ImageError> {
+    let mut rng = StdRng::seed_from_u64(u64::from(client) << 32 | u64::from(request));
+    let sky: [u8; 3] = rng.random();
+    let ground: [u8; 3] = rng.random();
+    let (waves, phase) = (rng.random_range(1.0..4.0_f32), rng.random_range(0.0..6.0_f32));
     let pixels = RgbImage::from_fn(WIDTH, HEIGHT, |x, y| {
-        let across = x as f32 / WIDTH as f32;
-        let horizon = HEIGHT as f32 * (0.55 + 0.15 * (waves * 6.0 * across + phase).sin());
-        let colour = if (y as f32) < horizon { sky } else { ground };
+        let x_fraction = x as f32 / WIDTH as f32;
+        let horizon = HEIGHT as f32 * (0.55 + 0.15 * (waves * 6.0 * x_fraction + phase).sin());
+        let color = if (y as f32) < horizon { sky } else { ground };
         let shade = 0.6 + 0.4 * (y as f32 / HEIGHT as f32);
-        let grain: u8 = generator.random_range(0..12);
-        Rgb(colour.map(|channel| ((f32::from(channel) * shade) as u8).saturating_add(grain)))
+        let grain: u8 = rng.random_range(0..12);
+        Rgb(color.map(|channel| ((f32::from(channel) * shade) as u8).saturating_add(grain)))
     });
     let (format, extension) =
         if request.is_multiple_of(2) { (ImageFormat::Jpeg, "jpg") } else { (ImageFormat::Png, "png") };
     let mut file = Cursor::new(Vec::new());
     pixels.write_to(&mut file, format)?;
-    Ok(Picture { name: format!("picture-{client}-{request}.{extension}"), file: file.into_inner() })
+    Ok(TestImage { name: format!("picture-{client}-{request}.{extension}"), file: file.into_inner() })
 }
 
 #[cfg(test)]
@@ -41,13 +41,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_depends_on_the_numbers_of_client_and_request_alone() {
-        let picture = |client, request| make(client, request).unwrap().file;
-        assert_eq!(picture(1, 1), picture(1, 1));
-        assert_ne!(picture(1, 1), picture(2, 1));
-        assert_ne!(picture(1, 1), picture(1, 3));
+    fn image_depends_only_on_client_and_request_number() {
+        let image_bytes = |client, request| generate(client, request).unwrap().file;
+        assert_eq!(image_bytes(1, 1), image_bytes(1, 1));
+        assert_ne!(image_bytes(1, 1), image_bytes(2, 1));
+        assert_ne!(image_bytes(1, 1), image_bytes(1, 3));
         for request in [1, 2] {
-            let decoded = image::load_from_memory(&picture(1, request)).unwrap();
+            let decoded = image::load_from_memory(&image_bytes(1, request)).unwrap();
             assert_eq!((decoded.width(), decoded.height()), (WIDTH, HEIGHT));
         }
     }

@@ -6,30 +6,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::inbox::{Letter, LetterRequest, LetterState, Matter};
-use image_cloud_base::protocol::rights::{ImageAction, MOST_VIEWS};
-use image_cloud_base::units::format::count;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest};
+use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS};
+use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::SealedFile;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::keystore::{KeptPicture, OriginalHash};
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
 use image_cloud_client::sharing::albums::{Album, AlbumLink};
-use image_cloud_client::sharing::{LinkTo, OwnLink, Person, SentCopy, Sharing};
-use image_cloud_image::seal::file_name;
-use image_cloud_image::{Limits, Preview};
+use image_cloud_client::sharing::{DecryptedShareLink, Rendition, ShareLinkOptions, ShareOptions, UserSession};
+use image_cloud_image::seal::sanitize_name;
+use image_cloud_image::{Limits, PreviewKind};
 
-use crate::commands::sharing::rights::from_now;
-use crate::commands::sharing::seal_and_offer::{Extras, Sharer, refuse_owner};
+use crate::commands::sharing::rights::timestamp_after;
+use crate::commands::sharing::seal_and_offer::{ShareExtras, Sharer, reject_owner_as_recipient};
 use crate::commands::sharing::share::PreviewArgument;
-use crate::commands::sharing::share_links::{LinkArgument, USUAL, name_of_link, say_link, warn_if_unchanged};
-use crate::support::batch::collect;
+use crate::commands::sharing::share_links::{
+    DEFAULT_LINK_TTL, LinkArgument, parse_display_name, print_link, warn_if_unchanged,
+};
+use crate::support::batch::run_batch;
 use crate::support::exit::{CommandError, Exit};
-use crate::support::files::{is_pipe, pictures_in, read};
+use crate::support::files::{collect_images, is_pipe, read};
 use crate::support::identity::UserArguments;
-use crate::support::image_job::{Force, OutputArguments};
+use crate::support::image_job::{ForceArgument, OutputArguments};
 use crate::support::output::{Format, json_line, new_table, print_line, print_table};
-use crate::support::seal::{Encryption, Owner, Readers, all_of, places, readers};
-use crate::support::sealed_files::read_locked_file;
+use crate::support::seal::{Encryption, OwnerSealer, Recipients, merge_recipients, parse_recipients, resolve_outputs};
+use crate::support::sealed_files::read_sealed_file;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -45,19 +47,19 @@ Examples:
 Readers see the album's name, and no node does. Albums are known on the computer where you made them.")]
 pub struct Arguments {
     /// Album name (omit to list all albums)
-    #[arg(value_name = "ALBUM", value_parser = name_of_link)]
+    #[arg(value_name = "ALBUM", value_parser = parse_display_name)]
     pub name: Option<String>,
     /// Images or directories of images to add
     #[arg(value_name = "FILE", requires = "name")]
     pub pictures: Vec<PathBuf>,
     /// Recipients of all current and future images, with views per image, e.g. bob=3,carol=1
-    #[arg(long, value_name = "USER=VIEWS,…", value_parser = readers, requires = "name")]
-    pub to: Vec<Readers>,
+    #[arg(long, value_name = "USER=VIEWS,…", value_parser = parse_recipients, requires = "name")]
+    pub to: Vec<Recipients>,
     /// Create a share link to the album, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]", requires = "name")]
     pub link: Vec<LinkArgument>,
     /// Lifetime of the share link, e.g. 7d [default: 30d]
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "link")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "link")]
     pub expires: Option<Duration>,
     /// User, share link recipient or image to remove from the album
     #[arg(long, value_name = "NAME", requires = "name")]
@@ -78,162 +80,171 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { name, pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
     if let Some(missing) = pictures.iter().find(|path| !path.exists()) {
-        let text = format!("there is no file {}; if it is part of the album's name, use quotes", missing.display());
-        return Err(CommandError::new(Exit::NotFound, text));
+        let message = format!("there is no file {}; if it is part of the album's name, use quotes", missing.display());
+        return Err(CommandError::new(Exit::NotFound, message));
     }
-    let (added, to) = (pictures_in(&pictures)?, all_of(&to)?);
+    let (added, to) = (collect_images(&pictures)?, merge_recipients(&to)?);
     if added.iter().any(|path| is_pipe(path)) {
         return Err(CommandError::new(Exit::Usage, "a pipe cannot be in an album: name files"));
     }
-    let person = user.open(target, None).await?;
-    let Some(name) = name else { return show(person.identity.albums()?, &person, output) };
-    let _alone = person.identity.lock_albums()?;
-    let albums = person.identity.albums()?;
-    let known = albums.iter().find(|album| album.name.to_lowercase() == name.to_lowercase()).cloned();
-    let missing = || {
-        let text = format!("there is no album {name}: `client album {name} PICTURE --to USER=VIEWS` makes it");
-        CommandError::new(Exit::NotFound, text)
+    let session = user.open(target, None).await?;
+    let Some(name) = name else { return print_albums(session.identity.albums()?, &session, output) };
+    let _lock = session.identity.lock_albums()?;
+    let albums = session.identity.albums()?;
+    let existing = albums.iter().find(|album| album.name.to_lowercase() == name.to_lowercase()).cloned();
+    let not_found = || {
+        let message = format!("there is no album {name}: `client album {name} PICTURE --to USER=VIEWS` makes it");
+        CommandError::new(Exit::NotFound, message)
     };
-    let changes = !(added.is_empty() && to.is_empty() && link.is_empty() && remove.is_empty() && !delete);
-    let mut album = match known {
-        Some(known) if !changes => return show(vec![known], &person, output),
-        Some(known) => known,
-        None if added.is_empty() => return Err(missing()),
+    let has_changes = !(added.is_empty() && to.is_empty() && link.is_empty() && remove.is_empty() && !delete);
+    let mut album = match existing {
+        Some(existing) if !has_changes => return print_albums(vec![existing], &session, output),
+        Some(existing) => existing,
+        None if added.is_empty() => return Err(not_found()),
         None => Album { name, ..Album::default() },
     };
-    album.preview = preview.map(Preview::from).or(album.preview);
+    album.preview = preview.map(PreviewKind::from).or(album.preview);
     // Validate the recipients before changing anything.
-    refuse_owner(&person, &person.readers(&to).await?)?;
-    let mut readers = Vec::new();
+    reject_owner_as_recipient(&session, &session.resolve_recipients(&to).await?)?;
+    let mut recipients = Vec::new();
     for (name, views) in to {
-        readers.push((person.known(&name).await?.name, views));
+        recipients.push((session.get_user(&name).await?.name, views));
     }
-    let mut changing = Changing { album, albums, person: Arc::new(person), limits: target.limits() };
+    let mut editor = AlbumEditor { album, albums, session: Arc::new(session), limits: target.limits() };
     if delete {
-        return changing.delete().await;
+        return editor.delete().await;
     }
     // Finish removals that were interrupted, undone by a restore, or made by an older release.
-    changing.prune_links().await?;
+    editor.prune_links().await?;
     for name in remove {
-        changing.remove(&name).await?;
+        editor.remove(&name).await?;
     }
     // Defer the error, so that one failed image does not keep the others out of the share links.
-    let shared = changing.share(added, readers).await;
+    let result = editor.share(added, recipients).await;
     for link in &link {
-        changing.link(link, expires).await?;
+        editor.link(link, expires).await?;
     }
-    changing.complete_links().await?;
-    shared
+    editor.sync_links().await?;
+    result
 }
 
 /// Applies edits to an album, saving it after each step.
-struct Changing {
+struct AlbumEditor {
     album: Album,
     /// All albums as they were before the edit.
     albums: Vec<Album>,
-    person: Arc<Person>,
+    session: Arc<UserSession>,
     limits: Limits,
 }
 
-impl Changing {
-    fn keep(&self) -> Result<(), CommandError> {
-        Ok(self.person.identity.keep_album(&self.album)?)
+impl AlbumEditor {
+    fn save(&self) -> Result<(), CommandError> {
+        Ok(self.session.identity.save_album(&self.album)?)
     }
 
     /// Returns the catalog entries of the album's images, sorted by name.
-    fn kept(&self) -> Result<Vec<KeptPicture>, CommandError> {
-        let mut kept = self.person.identity.pictures()?;
-        kept.retain(|kept| self.album.pictures.contains(&kept.image));
-        kept.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(kept)
+    fn catalog_entries(&self) -> Result<Vec<CatalogEntry>, CommandError> {
+        let mut entries = self.session.identity.catalog_entries()?;
+        entries.retain(|entry| self.album.pictures.contains(&entry.image));
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
     }
 
     /// Shares the existing images with the new recipients, and the added images with all recipients.
-    async fn share(&mut self, added: Vec<PathBuf>, to: Vec<(String, u64)>) -> Result<(), CommandError> {
-        let mut there = self.kept()?;
-        there.retain(|kept| kept.file.as_ref().is_some_and(|file| file.is_file()));
-        let mut new: Vec<PathBuf> = Vec::new();
+    async fn share(&mut self, added: Vec<PathBuf>, quotas: Vec<(String, u64)>) -> Result<(), CommandError> {
+        let mut present = self.catalog_entries()?;
+        present.retain(|entry| entry.file.as_ref().is_some_and(|file| file.is_file()));
+        let mut new_paths: Vec<PathBuf> = Vec::new();
         for path in added {
             // Skip images that are already in the album, since sharing them again would reset every quota.
-            let original = read(&path, &self.limits).ok().map(|file| OriginalHash::of(&file));
-            let is_picture = |kept: &KeptPicture| {
-                (kept.original.is_some() && kept.original == original)
-                    || kept.file.as_ref().is_some_and(|file| is_same_file(file, &path))
+            let original = read(&path, &self.limits).ok().map(|file| OriginalHash::from_bytes(&file));
+            let is_same_image = |entry: &CatalogEntry| {
+                (entry.original.is_some() && entry.original == original)
+                    || entry.file.as_ref().is_some_and(|file| is_same_file(file, &path))
             };
-            let is_there = there.iter().any(is_picture);
-            if !is_there && !new.iter().any(|other| is_same_file(other, &path)) {
-                new.push(path);
+            let is_present = present.iter().any(is_same_image);
+            if !is_present && !new_paths.iter().any(|other| is_same_file(other, &path)) {
+                new_paths.push(path);
             }
         }
-        self.album.readers.extend(to.iter().cloned());
-        self.keep()?;
-        let there: Vec<PathBuf> = there.into_iter().filter_map(|kept| kept.file).collect();
-        let old = if to.is_empty() || there.is_empty() { Ok(()) } else { self.share_with(&there, to).await };
-        if !new.is_empty() {
-            self.share_with(&new, self.album.readers.clone().into_iter().collect()).await?;
+        self.album.readers.extend(quotas.iter().cloned());
+        self.save()?;
+        let present_paths: Vec<PathBuf> = present.into_iter().filter_map(|entry| entry.file).collect();
+        let existing_result = if quotas.is_empty() || present_paths.is_empty() {
+            Ok(())
+        } else {
+            self.share_with(&present_paths, quotas).await
+        };
+        if !new_paths.is_empty() {
+            self.share_with(&new_paths, self.album.readers.clone().into_iter().collect()).await?;
         }
-        old
+        existing_result
     }
 
-    async fn share_with(&mut self, pictures: &[PathBuf], to: Vec<(String, u64)>) -> Result<(), CommandError> {
-        let output = OutputArguments { output: None, force: Force { force: false } };
-        let places = places(pictures, &output, |input| input.parent().unwrap_or(Path::new("")))?;
-        let extras = Extras { is_kept: true, preview: self.album.preview, album: Some(self.album.name.clone()) };
-        let sharing = Sharing { to, ..Sharing::default() };
-        let owner = Owner::new(self.person.clone(), sharing, Encryption::Local, self.limits.clone()).await?;
+    async fn share_with(&mut self, paths: &[PathBuf], quotas: Vec<(String, u64)>) -> Result<(), CommandError> {
+        let output = OutputArguments { output: None, force: ForceArgument { force: false } };
+        let destinations = resolve_outputs(paths, &output, |input| input.parent().unwrap_or(Path::new("")))?;
+        let extras =
+            ShareExtras { stores_in_cluster: true, preview: self.album.preview, album: Some(self.album.name.clone()) };
+        let options = ShareOptions { to: quotas, ..ShareOptions::default() };
+        let owner = OwnerSealer::new(self.session.clone(), options, Encryption::Local, self.limits.clone()).await?;
         let sharer = Sharer::new(owner, extras, self.limits.clone()).await?;
-        let shared = sharer.share(&places).await;
-        self.album.pictures.extend(sharer.shared());
-        self.keep()?;
-        shared
+        let result = sharer.share(&destinations).await;
+        self.album.pictures.extend(sharer.shared_images());
+        self.save()?;
+        result
     }
 
     /// Creates the share link renditions of the given images.
-    async fn copies(&self, kept: &[KeptPicture]) -> Result<Vec<SentCopy>, CommandError> {
-        let copy = async |kept: &KeptPicture| {
-            let file = read_locked_file(kept.clone(), &self.limits)?;
-            let original = self.person.open_own(&file).await?;
-            if kept.original.is_none() {
-                self.person
-                    .identity
-                    .keep(&KeptPicture { original: Some(OriginalHash::of(&original)), ..kept.clone() })?;
+    async fn renditions(&self, entries: &[CatalogEntry]) -> Result<Vec<Rendition>, CommandError> {
+        let to_rendition = async |entry: &CatalogEntry| {
+            let file = read_sealed_file(entry.clone(), &self.limits)?;
+            let original = self.session.open_as_owner(&file).await?;
+            if entry.original.is_none() {
+                self.session.identity.save_catalog_entry(&CatalogEntry {
+                    original: Some(OriginalHash::from_bytes(&original)),
+                    ..entry.clone()
+                })?;
             }
-            let copy = SentCopy::of(&kept.name, original.into(), false, &self.limits)?;
-            warn_if_unchanged(&kept.name, &copy);
-            Ok(copy)
+            let rendition = Rendition::from_original(&entry.name, original.into(), false, &self.limits)?;
+            warn_if_unchanged(&entry.name, &rendition);
+            Ok(rendition)
         };
-        collect(kept, copy, |_| ()).await.all()
+        run_batch(entries, to_rendition, |_| ()).await.into_results()
     }
 
     /// Creates a share link. If the recipient already has one, resets its view quotas instead.
     async fn link(&mut self, link: &LinkArgument, expires: Option<Duration>) -> Result<(), CommandError> {
-        let kept = self.kept()?;
-        if let Some(own) = self.link_for(&link.name).await? {
-            let left = link.views.unwrap_or(MOST_VIEWS);
-            self.change_link(own.id, ImageAction::SetQuota { user: own.id, left }).await?;
-            self.album.links.entry(own.number).or_default().views = link.views;
-            self.keep()?;
+        let entries = self.catalog_entries()?;
+        if let Some(share_link) = self.find_link(&link.name).await? {
+            let left = link.views.unwrap_or(MAX_VIEWS);
+            self.apply_to_link(share_link.id, ImageAction::SetQuota { user: share_link.id, left }).await?;
+            self.album.links.entry(share_link.number).or_default().views = link.views;
+            self.save()?;
             eprintln!("{} has a link to {} already, with new views:", link.name, self.album.name);
-            return print_line(&own.url.unwrap_or_default());
+            return print_line(&share_link.url.unwrap_or_default());
         }
-        let (copies, until) = (self.copies(&kept).await?, from_now(expires.unwrap_or(USUAL)));
-        let to = LinkTo { name: link.name.clone(), views: link.views, until };
-        let made = self.person.make_link(&to, &copies, &self.limits).await?;
-        let pictures = kept.iter().map(|kept| kept.image).collect();
-        if let Some(own) = self.person.links().await?.iter().find(|own| own.url.as_ref() == Some(&made.url)) {
-            self.person.identity.save_album_link_id(&self.album, made.number, own.id)?;
+        let (renditions, until) =
+            (self.renditions(&entries).await?, timestamp_after(expires.unwrap_or(DEFAULT_LINK_TTL)));
+        let options = ShareLinkOptions { name: link.name.clone(), views: link.views, until };
+        let created = self.session.create_share_link(&options, &renditions, &self.limits).await?;
+        let images = entries.iter().map(|entry| entry.image).collect();
+        if let Some(share_link) =
+            self.session.share_links().await?.iter().find(|share_link| share_link.url.as_ref() == Some(&created.url))
+        {
+            self.session.identity.save_album_link_id(&self.album, created.number, share_link.id)?;
         }
-        self.album.links.insert(made.number, AlbumLink { views: link.views, pictures });
-        self.keep()?;
-        say_link(&to, &made)
+        self.album.links.insert(created.number, AlbumLink { views: link.views, pictures: images });
+        self.save()?;
+        print_link(&options, &created)
     }
 
     /// Returns the album's active share links.
-    async fn links(&self) -> Result<Vec<OwnLink>, CommandError> {
+    async fn links(&self) -> Result<Vec<DecryptedShareLink>, CommandError> {
         let mut links = Vec::new();
         if !self.album.links.is_empty() {
-            for link in self.person.links().await? {
-                if self.person.identity.is_album_link(&self.album, link.number, link.id)? {
+            for link in self.session.share_links().await? {
+                if self.session.identity.is_album_link(&self.album, link.number, link.id)? {
                     links.push(link);
                 }
             }
@@ -242,68 +253,72 @@ impl Changing {
     }
 
     /// Returns the album's active share link for `name`.
-    async fn link_for(&self, name: &str) -> Result<Option<OwnLink>, CommandError> {
-        let is_for = |link: &OwnLink| link.name.as_ref().is_some_and(|own| own.to_lowercase() == name.to_lowercase());
-        Ok(self.links().await?.into_iter().find(is_for))
+    async fn find_link(&self, name: &str) -> Result<Option<DecryptedShareLink>, CommandError> {
+        let has_name = |link: &DecryptedShareLink| {
+            link.name.as_ref().is_some_and(|link_name| link_name.to_lowercase() == name.to_lowercase())
+        };
+        Ok(self.links().await?.into_iter().find(has_name))
     }
 
     /// Adds missing images to the album's share links, and drops links that are no longer active.
-    async fn complete_links(&mut self) -> Result<(), CommandError> {
-        let (links, kept) = (self.links().await?, self.kept()?);
+    async fn sync_links(&mut self) -> Result<(), CommandError> {
+        let (links, entries) = (self.links().await?, self.catalog_entries()?);
         self.album.links.retain(|number, _| links.iter().any(|link| link.number == *number));
         for link in &links {
-            let Some(AlbumLink { views, pictures }) = self.album.links.get(&link.number).cloned() else { continue };
-            let missing: Vec<KeptPicture> =
-                kept.iter().filter(|kept| !pictures.contains(&kept.image)).cloned().collect();
+            let Some(AlbumLink { views, pictures: images }) = self.album.links.get(&link.number).cloned() else {
+                continue;
+            };
+            let missing: Vec<CatalogEntry> =
+                entries.iter().filter(|entry| !images.contains(&entry.image)).cloned().collect();
             if missing.is_empty() {
                 continue;
             }
-            let copies = self.copies(&missing).await?;
-            self.person.add_to_link(link, views, &copies, &self.limits).await?;
-            let known = self.album.links.entry(link.number).or_default();
-            known.pictures.extend(missing.iter().map(|kept| kept.image));
-            self.keep()?;
-            let more = count(missing.len() as u64, "more picture", "more pictures");
-            eprintln!("the link for {} has {more}", link.name.as_deref().unwrap_or("?"));
+            let renditions = self.renditions(&missing).await?;
+            self.session.add_to_share_link(link, views, &renditions, &self.limits).await?;
+            let album_link = self.album.links.entry(link.number).or_default();
+            album_link.pictures.extend(missing.iter().map(|entry| entry.image));
+            self.save()?;
+            let added = pluralize(missing.len() as u64, "more picture", "more pictures");
+            eprintln!("the link for {} has {added}", link.name.as_deref().unwrap_or("?"));
         }
-        self.keep()
+        self.save()
     }
 
     /// Removes a user, a share link or an image from the album.
     async fn remove(&mut self, name: &str) -> Result<(), CommandError> {
-        let is_name = |other: &str| other.to_lowercase() == name.to_lowercase();
-        let mut is_done = false;
-        while let Some(link) = self.link_for(name).await? {
-            self.person.cluster.close_link(self.person.signer(), link.number).await?;
+        let matches_name = |other: &str| other.to_lowercase() == name.to_lowercase();
+        let mut removed = false;
+        while let Some(link) = self.find_link(name).await? {
+            self.session.cluster.revoke_share_link(self.session.signer(), link.number).await?;
             self.album.links.remove(&link.number);
-            is_done = true;
+            removed = true;
         }
-        if let Some(reader) = self.album.readers.keys().find(|reader| is_name(reader)).cloned() {
-            let kept = self.kept()?;
-            self.take_back(&reader, &kept).await?;
-            self.album.readers.remove(&reader);
-            is_done = true;
+        if let Some(recipient) = self.album.readers.keys().find(|recipient| matches_name(recipient)).cloned() {
+            let entries = self.catalog_entries()?;
+            self.revoke_images(&recipient, &entries).await?;
+            self.album.readers.remove(&recipient);
+            removed = true;
         }
-        if is_done {
+        if removed {
             eprintln!("{name} cannot open the pictures of {} any more", self.album.name);
-            return self.keep();
+            return self.save();
         }
-        let mut kept = self.kept()?;
-        kept.retain(|kept| {
-            is_name(&kept.name) || kept.file.as_ref().is_some_and(|file| is_same_file(file, Path::new(name)))
+        let mut entries = self.catalog_entries()?;
+        entries.retain(|entry| {
+            matches_name(&entry.name) || entry.file.as_ref().is_some_and(|file| is_same_file(file, Path::new(name)))
         });
-        if kept.is_empty() {
-            let text = format!("{name} is neither among those who may see {}, nor a picture in it", self.album.name);
-            return Err(CommandError::new(Exit::NotFound, text));
+        if entries.is_empty() {
+            let message = format!("{name} is neither among those who may see {}, nor a picture in it", self.album.name);
+            return Err(CommandError::new(Exit::NotFound, message));
         }
-        for reader in self.album.readers.keys().cloned().collect::<Vec<_>>() {
-            self.take_back(&reader, &kept).await?;
+        for recipient in self.album.readers.keys().cloned().collect::<Vec<_>>() {
+            self.revoke_images(&recipient, &entries).await?;
         }
-        let Album { pictures, links, .. } = &mut self.album;
-        pictures.retain(|image| !kept.iter().any(|kept| kept.image == *image));
-        links.values_mut().for_each(|link| link.pictures.retain(|image| pictures.contains(image)));
+        let Album { pictures: images, links, .. } = &mut self.album;
+        images.retain(|image| !entries.iter().any(|entry| entry.image == *image));
+        links.values_mut().for_each(|link| link.pictures.retain(|image| images.contains(image)));
         // Save first, so that the next edit finishes the removal if this one is interrupted.
-        self.keep()?;
+        self.save()?;
         self.prune_links().await?;
         eprintln!("{name} is not in {} any more", self.album.name);
         Ok(())
@@ -316,21 +331,29 @@ impl Changing {
             return Ok(());
         }
         // A share link has its own rendition of each image, with the same original hash and file stem.
-        let stem = |name: &str| Path::new(&file_name(name)).file_stem().unwrap_or_default().to_owned();
+        let stem = |name: &str| Path::new(&sanitize_name(name)).file_stem().unwrap_or_default().to_owned();
         let mut sources = BTreeSet::new();
-        for kept in self.kept()? {
-            sources.insert((stem(&kept.name), self.original_hash(&kept).await?));
+        for entry in self.catalog_entries()? {
+            sources.insert((stem(&entry.name), self.original_hash(&entry).await?));
         }
-        let is_in_album = |copy: &KeptPicture| {
-            [copy.original.clone(), None].into_iter().any(|original| sources.contains(&(stem(&copy.name), original)))
+        let is_in_album = |link_entry: &CatalogEntry| {
+            [link_entry.original.clone(), None]
+                .into_iter()
+                .any(|original| sources.contains(&(stem(&link_entry.name), original)))
         };
-        let retained =
-            self.person.identity.pictures()?.into_iter().filter(is_in_album).map(|copy| copy.image).collect();
+        let retained = self
+            .session
+            .identity
+            .catalog_entries()?
+            .into_iter()
+            .filter(is_in_album)
+            .map(|link_entry| link_entry.image)
+            .collect();
         for link in &links {
-            self.person.revoke_link_images_except(link, &retained, &self.limits).await?;
+            self.session.revoke_link_images_except(link, &retained, &self.limits).await?;
             // A rejection must not block other edits: the images no longer open, and the next edit tries again.
-            match self.person.erase_link_images_except(link, &retained, &self.limits).await {
-                Err(error) if error.refusal().is_some_and(|code| !code.is_worth_a_retry()) => eprintln!(
+            match self.session.erase_link_images_except(link, &retained, &self.limits).await {
+                Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => eprintln!(
                     "warning: link {} no longer opens removed images, but still lists their names ({error})\n\
                      hint: run `client upgrade` to check for outdated nodes; the next edit of this album removes the names",
                     link.number
@@ -343,56 +366,56 @@ impl Changing {
 
     /// Returns the hash of an image's original, unsealing the image once if it was sealed on another machine. Returns
     /// `None` if its file is missing.
-    async fn original_hash(&self, kept: &KeptPicture) -> Result<Option<OriginalHash>, CommandError> {
-        if kept.original.is_some() {
-            return Ok(kept.original.clone());
+    async fn original_hash(&self, entry: &CatalogEntry) -> Result<Option<OriginalHash>, CommandError> {
+        if entry.original.is_some() {
+            return Ok(entry.original.clone());
         }
-        let Ok(file) = read_locked_file(kept.clone(), &self.limits) else { return Ok(None) };
-        let original = Some(OriginalHash::of(&self.person.open_own(&file).await?));
-        self.person.identity.keep(&KeptPicture { original: original.clone(), ..kept.clone() })?;
+        let Ok(file) = read_sealed_file(entry.clone(), &self.limits) else { return Ok(None) };
+        let original = Some(OriginalHash::from_bytes(&self.session.open_as_owner(&file).await?));
+        self.session.identity.save_catalog_entry(&CatalogEntry { original: original.clone(), ..entry.clone() })?;
         Ok(original)
     }
 
     /// Revokes all access and deletes the album.
     async fn delete(&mut self) -> Result<(), CommandError> {
         for link in self.links().await? {
-            self.person.cluster.close_link(self.person.signer(), link.number).await?;
+            self.session.cluster.revoke_share_link(self.session.signer(), link.number).await?;
         }
-        let kept = self.kept()?;
-        for reader in self.album.readers.keys().cloned().collect::<Vec<_>>() {
-            self.take_back(&reader, &kept).await?;
+        let entries = self.catalog_entries()?;
+        for recipient in self.album.readers.keys().cloned().collect::<Vec<_>>() {
+            self.revoke_images(&recipient, &entries).await?;
         }
-        self.person.identity.forget_album(&self.album.name)?;
+        self.session.identity.delete_album(&self.album.name)?;
         eprintln!("{} is deleted; its pictures are where they were", self.album.name);
         Ok(())
     }
 
     /// Applies `action` to each image of a share link.
-    async fn change_link(&self, link: UserId, action: ImageAction) -> Result<(), CommandError> {
-        for kept in self.person.identity.pictures()? {
-            if kept.link.as_ref().is_some_and(|(id, _)| *id == link) {
-                self.act(&kept, action).await?;
+    async fn apply_to_link(&self, link: UserId, action: ImageAction) -> Result<(), CommandError> {
+        for entry in self.session.identity.catalog_entries()? {
+            if entry.link.as_ref().is_some_and(|(id, _)| *id == link) {
+                self.act(&entry, action).await?;
             }
         }
         Ok(())
     }
 
     /// Revokes a recipient's access to the given images, except those shared with them through another album.
-    async fn take_back(&self, reader: &str, kept: &[KeptPicture]) -> Result<(), CommandError> {
-        let user = self.person.user(reader).await?;
-        let others =
-            self.albums.iter().filter(|album| album.name != self.album.name && album.readers.contains_key(reader));
-        let elsewhere: BTreeSet<ImageId> = others.flat_map(|album| album.pictures.iter().copied()).collect();
-        let lost: Vec<&KeptPicture> = kept.iter().filter(|kept| !elsewhere.contains(&kept.image)).collect();
-        for kept in &lost {
-            self.act(kept, ImageAction::Revoke { user }).await?;
+    async fn revoke_images(&self, recipient: &str, entries: &[CatalogEntry]) -> Result<(), CommandError> {
+        let user = self.session.resolve_user(recipient).await?;
+        let other_albums =
+            self.albums.iter().filter(|album| album.name != self.album.name && album.readers.contains_key(recipient));
+        let still_shared: BTreeSet<ImageId> = other_albums.flat_map(|album| album.pictures.iter().copied()).collect();
+        let revoked: Vec<&CatalogEntry> = entries.iter().filter(|entry| !still_shared.contains(&entry.image)).collect();
+        for entry in &revoked {
+            self.act(entry, ImageAction::Revoke { user }).await?;
         }
-        for read in self.person.letters().await? {
-            let Letter { number, to, image, matter, state, .. } = &read.letter;
-            let is_open = matches!(state, LetterState::Open | LetterState::Fetched);
-            let is_offer = matches!(matter, Matter::Offer { .. }) && to.as_ref().is_some_and(|to| to.id == user);
-            if is_open && is_offer && lost.iter().any(|kept| kept.image == *image) {
-                self.person.write(&LetterRequest::Close { number: *number }).await?;
+        for item in self.session.inbox().await? {
+            let InboxItem { number, to, image, matter: kind, state, .. } = &item.letter;
+            let is_open = matches!(state, InboxItemState::Open | InboxItemState::Fetched);
+            let is_offer = matches!(kind, InboxItemKind::Offer { .. }) && to.as_ref().is_some_and(|to| to.id == user);
+            if is_open && is_offer && revoked.iter().any(|entry| entry.image == *image) {
+                self.session.send_inbox_request(&InboxRequest::Close { number: *number }).await?;
             }
         }
         Ok(())
@@ -400,20 +423,20 @@ impl Changing {
 
     /// Applies `action` to an image's rights. Permanent rejections are ignored, e.g. revoking a right that was never
     /// granted.
-    async fn act(&self, kept: &KeptPicture, action: ImageAction) -> Result<(), CommandError> {
-        let Some(file) = SealedFile::of_kept(kept, self.limits.clone()) else { return Ok(()) };
-        match self.person.act(&file, action, fresh_id()).await {
-            Err(error) if error.refusal().is_none_or(|code| code.is_worth_a_retry()) => Err(error.into()),
+    async fn act(&self, entry: &CatalogEntry, action: ImageAction) -> Result<(), CommandError> {
+        let Some(file) = SealedFile::from_catalog_entry(entry, self.limits.clone()) else { return Ok(()) };
+        match self.session.act(&file, action, new_request_id()).await {
+            Err(error) if error.problem_code().is_none_or(|code| code.is_retryable()) => Err(error.into()),
             _ => Ok(()),
         }
     }
 }
 
-fn is_same_file(one: &Path, other: &Path) -> bool {
-    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 
-fn show(albums: Vec<Album>, person: &Person, output: Format) -> Result<(), CommandError> {
+fn print_albums(albums: Vec<Album>, session: &UserSession, output: Format) -> Result<(), CommandError> {
     if output == Format::Json {
         return print_line(&json_line(&albums)?);
     }
@@ -422,21 +445,23 @@ fn show(albums: Vec<Album>, person: &Person, output: Format) -> Result<(), Comma
         return Ok(());
     }
     let names: BTreeMap<ImageId, String> =
-        person.identity.pictures()?.into_iter().map(|kept| (kept.image, kept.name)).collect();
-    let is_one = albums.len() == 1;
+        session.identity.catalog_entries()?.into_iter().map(|entry| (entry.image, entry.name)).collect();
+    let is_single = albums.len() == 1;
     let table = |_| {
         let mut table = new_table();
         table.set_header(["ALBUM", "PICTURES", "WHO MAY SEE THEM", "LINKS"]);
         for album in &albums {
-            let readers =
-                album.readers.iter().map(|(reader, views)| format!("{reader}: {}", count(*views, "view", "views")));
-            let mut pictures: Vec<String> =
+            let recipients = album
+                .readers
+                .iter()
+                .map(|(recipient, views)| format!("{recipient}: {}", pluralize(*views, "view", "views")));
+            let mut image_names: Vec<String> =
                 album.pictures.iter().filter_map(|image| names.get(image).cloned()).collect();
-            pictures.sort();
+            image_names.sort();
             table.add_row([
                 album.name.clone(),
-                if is_one { pictures.join("\n") } else { album.pictures.len().to_string() },
-                readers.collect::<Vec<_>>().join("\n"),
+                if is_single { image_names.join("\n") } else { album.pictures.len().to_string() },
+                recipients.collect::<Vec<_>>().join("\n"),
                 album.links.keys().map(ToString::to_string).collect::<Vec<_>>().join(", "),
             ]);
         }

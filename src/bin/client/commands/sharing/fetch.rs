@@ -4,16 +4,16 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use image_cloud_base::protocol::inbox::{LetterState, Matter};
-use image_cloud_client::p2p::{Connections, Offered, fetch};
-use image_cloud_client::sharing::Person;
-use image_cloud_client::sharing::output_file::is_directory;
+use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState};
+use image_cloud_client::p2p::{IncomingOffer, PeerClients, fetch};
+use image_cloud_client::sharing::UserSession;
+use image_cloud_client::sharing::output_file::ensure_output_directory;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::support::batch::each;
+use crate::support::batch::run_each;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::identity::UserArguments;
-use crate::support::output::size;
+use crate::support::output::format_size;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -26,7 +26,7 @@ What a broken connection leaves is kept, and the same command goes on with it. T
 pub struct Arguments {
     /// Offer numbers from `client inbox`, or `all`
     #[arg(value_name = "NUMBER", required = true)]
-    pub offers: Vec<Which>,
+    pub offers: Vec<OfferSelector>,
     /// Output directory [default: current directory]
     #[arg(short, long, value_name = "DIR")]
     pub output: Option<PathBuf>,
@@ -36,80 +36,85 @@ pub struct Arguments {
 
 /// Selects one offer or all offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum OfferSelector {
     All,
     One(u64),
 }
 
-impl FromStr for Which {
+impl FromStr for OfferSelector {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Which, String> {
+    fn from_str(text: &str) -> Result<OfferSelector, String> {
         match text {
-            "all" => Ok(Which::All),
-            _ => text.parse().map(Which::One).map_err(|_| "a number is expected, or \"all\"".to_owned()),
+            "all" => Ok(OfferSelector::All),
+            _ => text.parse().map(OfferSelector::One).map_err(|_| "a number is expected, or \"all\"".to_owned()),
         }
     }
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let directory = arguments.output.clone().unwrap_or_default();
-    if arguments.output.is_some() && !is_directory(&directory)? {
-        let text = format!("{0} is no directory: -o {0}/ makes one", directory.display());
-        return Err(CommandError::new(Exit::Usage, text));
+    if arguments.output.is_some() && !ensure_output_directory(&directory)? {
+        let message = format!("{0} is no directory: -o {0}/ makes one", directory.display());
+        return Err(CommandError::new(Exit::Usage, message));
     }
-    let person = arguments.user.open(target, None).await?;
-    let mut offers = find_offers(&arguments.offers, &person).await?;
-    let connections = Connections::default();
+    let session = arguments.user.open(target, None).await?;
+    let mut offers = find_offers(&arguments.offers, &session).await?;
+    let clients = PeerClients::default();
     if offers.len() == 1 {
-        let offered = &offers.remove(0)?;
+        let offer = &offers.remove(0)?;
         let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
         // `indicatif` hides the bar if stderr is not a terminal.
-        let bar = ProgressBar::new(offered.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()));
-        let place = fetch(&person, &connections, offered, &directory, &|have| {
-            bar.set_position(have);
+        let bar = ProgressBar::new(offer.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()));
+        let result = fetch(&session, &clients, offer, &directory, &|received| {
+            bar.set_position(received);
             ControlFlow::Continue(())
         })
         .await;
         bar.finish_and_clear();
-        eprintln!("{}", line(offered, &place?));
+        eprintln!("{}", format_result(offer, &result?));
         return Ok(());
     }
     // An invalid offer number must not abort the other downloads.
-    let one = async |offered: &Result<Offered, CommandError>| {
-        let offered = offered.as_ref().map_err(CommandError::clone)?;
-        let fetched = fetch(&person, &connections, offered, &directory, &|_| ControlFlow::Continue(()));
-        let place = fetched.await.map_err(|error| {
+    let fetch_one = async |offer: &Result<IncomingOffer, CommandError>| {
+        let offer = offer.as_ref().map_err(CommandError::clone)?;
+        let download = fetch(&session, &clients, offer, &directory, &|_| ControlFlow::Continue(()));
+        let path = download.await.map_err(|error| {
             let error = CommandError::from(error);
-            CommandError { text: error.text.map(|text| format!("{}: {text}", offered.number)), ..error }
+            CommandError { message: error.message.map(|text| format!("{}: {text}", offer.number)), ..error }
         })?;
-        Ok(line(offered, &place))
+        Ok(format_result(offer, &path))
     };
-    each(&offers, "fetched", one).await
+    run_each(&offers, "fetched", fetch_one).await
 }
 
-fn line(offered: &Offered, place: &std::path::Path) -> String {
-    format!("fetched {} from {}: {}", size(offered.bytes as usize), offered.owner.name, place.display())
+fn format_result(offer: &IncomingOffer, path: &std::path::Path) -> String {
+    format!("fetched {} from {}: {}", format_size(offer.bytes as usize), offer.owner.name, path.display())
 }
 
-async fn find_offers(which: &[Which], person: &Person) -> Result<Vec<Result<Offered, CommandError>>, CommandError> {
-    let me = person.identity.user();
-    if !which.contains(&Which::All) {
+async fn find_offers(
+    selectors: &[OfferSelector],
+    session: &UserSession,
+) -> Result<Vec<Result<IncomingOffer, CommandError>>, CommandError> {
+    let user_id = session.identity.user();
+    if !selectors.contains(&OfferSelector::All) {
         let mut offers = Vec::new();
-        for which in which {
-            if let Which::One(number) = which {
-                let offered = async { Ok(Offered::of(&person.letter(*number).await?, me)?) };
-                offers.push(offered.await);
+        for selector in selectors {
+            if let OfferSelector::One(number) = selector {
+                let offer = async { Ok(IncomingOffer::from_inbox_item(&session.inbox_item(*number).await?, user_id)?) };
+                offers.push(offer.await);
             }
         }
         return Ok(offers);
     }
-    let letters = person.letters().await?;
-    let waiting = letters.iter().filter(|read| {
-        let letter = &read.letter;
-        letter.state == LetterState::Open && letter.from.id != me && matches!(letter.matter, Matter::Offer { .. })
+    let items = session.inbox().await?;
+    let pending = items.iter().filter(|decrypted| {
+        let item = &decrypted.letter;
+        item.state == InboxItemState::Open
+            && item.from.id != user_id
+            && matches!(item.matter, InboxItemKind::Offer { .. })
     });
-    let offers: Vec<_> = waiting.map(|read| Ok(Offered::of(read, me)?)).collect();
+    let offers: Vec<_> = pending.map(|decrypted| Ok(IncomingOffer::from_inbox_item(decrypted, user_id)?)).collect();
     if offers.is_empty() {
         return Err(CommandError::new(Exit::NotFound, "nobody offers you a picture that you have not fetched"));
     }

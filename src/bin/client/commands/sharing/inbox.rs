@@ -2,16 +2,16 @@
 
 use std::path::{Path, absolute};
 
-use image_cloud_base::protocol::inbox::{Letter, LetterAnswer, LetterRequest, LetterState, Matter};
-use image_cloud_base::protocol::rights::MOST_VIEWS;
-use image_cloud_base::units::format::count;
-use image_cloud_base::units::parse::whole;
-use image_cloud_client::sharing::{PeopleError, ReadLetter};
+use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest, InboxResponse};
+use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::sharing::{DecryptedInboxItem, SharingError};
 
-use crate::commands::sharing::inbox_selection::{NumbersArgument, picture, sentence};
-use crate::support::batch::{answer, collect};
+use crate::commands::sharing::inbox_selection::{ItemNumbersArgument, describe_item, image_name};
+use crate::support::batch::{run_and_print, run_batch};
 use crate::support::exit::{CommandError, Exit};
-use crate::support::files::PicturesArgument;
+use crate::support::files::InputImagesArgument;
 use crate::support::identity::UserArguments;
 use crate::support::image_job::file_name;
 use crate::support::output::{Format, json_line, print_line};
@@ -20,7 +20,7 @@ use crate::support::target::TargetArguments;
 
 /// Arguments shared by the inbox commands.
 #[derive(Clone, Debug, clap::Args)]
-pub struct LetterArguments {
+pub struct CommonArguments {
     #[command(flatten)]
     pub user: UserArguments,
     /// Output format
@@ -37,12 +37,12 @@ Examples:
 Whoever has a locked file may ask its owner, who need not be there: the request waits for 30 days. Asked again, it is the same request.")]
 pub struct RequestArguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Number of views to request per image
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = whole(1..=MOST_VIEWS))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
-    pub letter: LetterArguments,
+    pub letter: CommonArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -55,7 +55,7 @@ pub struct InboxArguments {
     #[arg(short, long)]
     pub all: bool,
     #[command(flatten)]
-    pub letter: LetterArguments,
+    pub letter: CommonArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -66,77 +66,80 @@ Examples:
   client approve 7 9 12-20 --user alice     shows what is within 12-20, and asks")]
 pub struct ApproveArguments {
     #[command(flatten)]
-    pub numbers: NumbersArgument,
+    pub numbers: ItemNumbersArgument,
     /// Number of views to grant per request [default: the number requested]
-    #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: Option<u64>,
     #[command(flatten)]
-    pub letter: LetterArguments,
+    pub letter: CommonArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CloseArguments {
     #[command(flatten)]
-    pub numbers: NumbersArgument,
+    pub numbers: ItemNumbersArgument,
     #[command(flatten)]
-    pub letter: LetterArguments,
+    pub letter: CommonArguments,
 }
 
 pub async fn request(arguments: &RequestArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let RequestArguments { pictures, views, letter } = arguments;
-    let (pictures, person) = (pictures.locked()?, letter.user.open(target, None).await?);
-    let letters = person.letters().await?;
-    let request = async |place: &Path| {
-        let file = sealed_files::find(place, &letter.user.keys, target)?;
-        let before = letters.iter().find(|ReadLetter { letter, .. }| {
-            let is_request = matches!(letter.matter, Matter::Request { .. });
+    let RequestArguments { pictures: inputs, views, letter: common } = arguments;
+    let (inputs, session) = (inputs.sealed_paths()?, common.user.open(target, None).await?);
+    let items = session.inbox().await?;
+    let request = async |path: &Path| {
+        let file = sealed_files::find(path, &common.user.keys, target)?;
+        let previous = items.iter().find(|DecryptedInboxItem { letter: item, .. }| {
+            let is_request = matches!(item.matter, InboxItemKind::Request { .. });
             is_request
-                && letter.image == file.image
-                && letter.from.id == person.identity.user()
-                && letter.state == LetterState::Open
+                && item.image == file.image
+                && item.from.id == session.identity.user()
+                && item.state == InboxItemState::Open
         });
-        let answer = person.request_views(&file, *views).await?;
+        let response = session.request_views(&file, *views).await?;
         // Record the image name for display in the inbox. Do not overwrite an existing entry, which may be the owner's
         // and more complete.
-        if place.is_file()
-            && let Ok(None) = person.identity.picture(file.image)
+        if path.is_file()
+            && let Ok(None) = session.identity.catalog_entry(file.image)
         {
-            let _ = person.identity.keep(&file.to_keep(file_name(place), absolute(place).ok()));
+            let _ = session.identity.save_catalog_entry(&file.to_catalog_entry(file_name(path), absolute(path).ok()));
         }
-        let number = answer.number.unwrap_or_default();
-        let instead = match before.map(|before| before.letter.number) {
-            Some(before) if before != number => format!(", in place of request {before}"),
+        let number = response.number.unwrap_or_default();
+        let replaced_note = match previous.map(|previous| previous.letter.number) {
+            Some(previous_number) if previous_number != number => format!(", in place of request {previous_number}"),
             _ => String::new(),
         };
-        let done = format!("request {number} waits for the owner's answer{instead}: `client inbox` will show it");
-        Ok((answer, done))
+        let message =
+            format!("request {number} waits for the owner's answer{replaced_note}: `client inbox` will show it");
+        Ok((response, message))
     };
-    answer(&pictures, "asked for views of", letter.output, request).await
+    run_and_print(&inputs, "asked for views of", common.output, request).await
 }
 
 pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let ApproveArguments { numbers, views, letter } = arguments;
-    let person = letter.user.open(target, None).await?;
-    let me = person.identity.user();
-    let is_meant = |letter: &Letter| {
-        matches!(letter.matter, Matter::Request { .. }) && letter.from.id != me && letter.state == LetterState::Open
+    let ApproveArguments { numbers, views, letter: common } = arguments;
+    let session = common.user.open(target, None).await?;
+    let user_id = session.identity.user();
+    let is_eligible = |item: &InboxItem| {
+        matches!(item.matter, InboxItemKind::Request { .. })
+            && item.from.id != user_id
+            && item.state == InboxItemState::Open
     };
-    let numbers = numbers.choose(&person, "approves", is_meant, &[]).await?;
+    let numbers = numbers.resolve(&session, "approves", is_eligible, &[]).await?;
     let approve = async |number: u64| {
-        let read = person.letter(number).await?;
-        if read.letter.from.id == me {
-            let text =
+        let decrypted = session.inbox_item(number).await?;
+        if decrypted.letter.from.id == user_id {
+            let message =
                 format!("{number} is your own: whoever it is for answers it; `client withdraw {number}` takes it back");
-            return Err(CommandError::new(Exit::Denied, text));
+            return Err(CommandError::new(Exit::Denied, message));
         }
-        let answer = person.write(&LetterRequest::Approve { number, views: *views }).await?;
-        let given = match answer.state {
-            Some(LetterState::Approved { views }) => count(views, "view", "views"),
+        let response = session.send_inbox_request(&InboxRequest::Approve { number, views: *views }).await?;
+        let granted = match response.state {
+            Some(InboxItemState::Approved { views }) => pluralize(views, "view", "views"),
             _ => "no view".to_owned(),
         };
-        Ok((answer, format!("gave {} {given} of {}", read.letter.from.name, picture(&read))))
+        Ok((response, format!("gave {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted))))
     };
-    answer_each(&numbers, "approved", "requests", letter.output, approve).await
+    respond_to_each(&numbers, "approved", "requests", common.output, approve).await
 }
 
 /// Declines requests and offers from other users.
@@ -150,114 +153,118 @@ pub async fn withdraw(arguments: &CloseArguments, target: &TargetArguments) -> R
 }
 
 async fn close(
-    CloseArguments { numbers, letter }: &CloseArguments,
+    CloseArguments { numbers, letter: common }: &CloseArguments,
     target: &TargetArguments,
-    is_own: bool,
+    is_withdrawal: bool,
 ) -> Result<(), CommandError> {
-    let person = letter.user.open(target, None).await?;
-    let me = person.identity.user();
-    let is_meant = |letter: &Letter| {
+    let session = common.user.open(target, None).await?;
+    let user_id = session.identity.user();
+    let is_eligible = |item: &InboxItem| {
         // A fetched offer can be fetched again until it is withdrawn.
-        let is_open = letter.state == LetterState::Open || (is_own && letter.state == LetterState::Fetched);
-        is_open && is_own == (letter.from.id == me)
+        let is_open = item.state == InboxItemState::Open || (is_withdrawal && item.state == InboxItemState::Fetched);
+        is_open && is_withdrawal == (item.from.id == user_id)
     };
-    let (does, did, is_done) =
-        if is_own { ("withdraws", "withdrew", "withdrawn") } else { ("refuses", "refused", "refused") };
-    let links = if is_own && person.about.keeps_pictures { person.links().await? } else { Vec::new() };
-    let numbers = numbers.choose(&person, does, is_meant, &links).await?;
+    let (present_verb, past_verb, new_state) =
+        if is_withdrawal { ("withdraws", "withdrew", "withdrawn") } else { ("refuses", "refused", "refused") };
+    let links = if is_withdrawal && session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
+    let numbers = numbers.resolve(&session, present_verb, is_eligible, &links).await?;
     let close = async |number: u64| {
-        let Letter { from, matter, .. } = match person.letter(number).await {
+        let InboxItem { from, matter: kind, .. } = match session.inbox_item(number).await {
             // Share links use the same number space as inbox items.
-            Err(PeopleError::NoSuchLetter { .. }) if links.iter().any(|link| link.number == number) => {
-                let answer = person.cluster.close_link(person.signer(), number).await?;
-                return Ok((answer, format!("link {number} is over: it opens nothing any more")));
+            Err(SharingError::NoSuchLetter { .. }) if links.iter().any(|link| link.number == number) => {
+                let response = session.cluster.revoke_share_link(session.signer(), number).await?;
+                return Ok((response, format!("link {number} is over: it opens nothing any more")));
             }
-            letter => letter?.letter,
+            item => item?.letter,
         };
         // Check the direction, so that a mistyped number does not permanently close the wrong item.
-        if is_own != (from.id == me) {
-            let text = match is_own {
+        if is_withdrawal != (from.id == user_id) {
+            let message = match is_withdrawal {
                 true => format!("{number} is from {}: `client refuse {number}` says no to it", from.name),
                 false => format!("{number} is your own: `client withdraw {number}` takes it back"),
             };
-            return Err(CommandError::new(Exit::Denied, text));
+            return Err(CommandError::new(Exit::Denied, message));
         }
-        let answer = person.write(&LetterRequest::Close { number }).await?;
-        let rest = match matter {
-            Matter::Offer { .. } if is_own => "; the views stay: `client revoke` takes them back",
+        let response = session.send_inbox_request(&InboxRequest::Close { number }).await?;
+        let note = match kind {
+            InboxItemKind::Offer { .. } if is_withdrawal => "; the views stay: `client revoke` takes them back",
             _ => "",
         };
-        Ok((answer, format!("{number} is {is_done}{rest}")))
+        Ok((response, format!("{number} is {new_state}{note}")))
     };
-    answer_each(
+    respond_to_each(
         &numbers,
-        did,
-        if is_own { "requests, offers and links" } else { "requests and offers" },
-        letter.output,
+        past_verb,
+        if is_withdrawal { "requests, offers and links" } else { "requests and offers" },
+        common.output,
         close,
     )
     .await
 }
 
-/// Calls `answer` for each inbox item and prints the results.
-async fn answer_each(
+/// Calls `respond` for each inbox item and prints the results.
+async fn respond_to_each(
     numbers: &[u64],
-    done: &str,
-    letters: &str,
+    verb: &str,
+    noun: &str,
     format: Format,
-    answer: impl AsyncFn(u64) -> Result<(LetterAnswer, String), CommandError>,
+    respond: impl AsyncFn(u64) -> Result<(InboxResponse, String), CommandError>,
 ) -> Result<(), CommandError> {
-    let answer = async |number: &u64| match answer(*number).await {
+    let respond = async |number: &u64| match respond(*number).await {
         Err(error) if numbers.len() > 1 => {
-            Err(CommandError { text: error.text.map(|text| format!("{number}: {text}")), ..error })
+            Err(CommandError { message: error.message.map(|message| format!("{number}: {message}")), ..error })
         }
-        answered => answered,
+        result => result,
     };
-    let show = |(_, line): &(LetterAnswer, String)| {
+    let show = |(_, line): &(InboxResponse, String)| {
         if format == Format::Table {
             eprintln!("{line}");
         }
     };
-    let answered = collect(numbers, answer, show).await;
+    let outcome = run_batch(numbers, respond, show).await;
     if format == Format::Json {
-        answered.results.iter().try_for_each(|(answer, _)| print_line(&json_line(answer)?))?;
+        outcome.results.iter().try_for_each(|(response, _)| print_line(&json_line(response)?))?;
     }
-    answered.summary(done, letters)
+    outcome.summarize(verb, noun)
 }
 
 pub async fn inbox(
-    InboxArguments { all, letter }: &InboxArguments,
+    InboxArguments { all, letter: common }: &InboxArguments,
     target: &TargetArguments,
 ) -> Result<(), CommandError> {
-    let person = letter.user.open(target, None).await?;
-    let mut letters = person.letters().await?;
-    let me = person.identity.user();
+    let session = common.user.open(target, None).await?;
+    let mut items = session.inbox().await?;
+    let user_id = session.identity.user();
     // Without `--all`, hide closed items except for responses to the user's own requests, which users expect to find
     // here.
-    letters.retain(|read| {
-        let is_answer = read.letter.from.id == me && matches!(read.letter.matter, Matter::Request { .. });
-        *all || read.letter.state == LetterState::Open || (is_answer && read.letter.state != LetterState::Withdrawn)
+    items.retain(|decrypted| {
+        let is_own_request =
+            decrypted.letter.from.id == user_id && matches!(decrypted.letter.matter, InboxItemKind::Request { .. });
+        *all || decrypted.letter.state == InboxItemState::Open
+            || (is_own_request && decrypted.letter.state != InboxItemState::Withdrawn)
     });
-    if letter.output == Format::Json {
-        return print_line(&json_line(&letters)?);
+    if common.output == Format::Json {
+        return print_line(&json_line(&items)?);
     }
-    for read in &letters {
-        print_line(&format!("{:<5} {}", read.letter.number, sentence(read, me)))?;
+    for decrypted in &items {
+        print_line(&format!("{:<5} {}", decrypted.letter.number, describe_item(decrypted, user_id)))?;
     }
-    let user = letter.user.user.as_ref().map_or_else(String::new, |user| format!(" --user {user}"));
-    let waits = |matter: fn(&Matter) -> bool| {
-        letters.iter().any(|read| {
-            read.letter.from.id != me && read.letter.state == LetterState::Open && matter(&read.letter.matter)
+    let user_flag = common.user.user.as_ref().map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
+    let has_pending = |is_kind: fn(&InboxItemKind) -> bool| {
+        items.iter().any(|decrypted| {
+            decrypted.letter.from.id != user_id
+                && decrypted.letter.state == InboxItemState::Open
+                && is_kind(&decrypted.letter.matter)
         })
     };
-    if letters.is_empty() {
+    if items.is_empty() {
         eprintln!("nothing waits{}", if *all { "" } else { "; --all shows what was answered" });
     }
-    if waits(|matter| matches!(matter, Matter::Request { .. })) {
-        eprintln!("answer a request with `client approve NUMBER{user}`, or `client refuse NUMBER{user}`");
+    if has_pending(|kind| matches!(kind, InboxItemKind::Request { .. })) {
+        eprintln!("answer a request with `client approve NUMBER{user_flag}`, or `client refuse NUMBER{user_flag}`");
     }
-    if waits(|matter| matches!(matter, Matter::Offer { .. })) {
-        eprintln!("get what is offered with `client fetch NUMBER{user}`, or `client decline NUMBER{user}`");
+    if has_pending(|kind| matches!(kind, InboxItemKind::Offer { .. })) {
+        eprintln!("get what is offered with `client fetch NUMBER{user_flag}`, or `client decline NUMBER{user_flag}`");
     }
     Ok(())
 }

@@ -5,124 +5,129 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::inbox::{Letter, LetterState, Matter};
-use image_cloud_base::units::format::count;
-use image_cloud_client::sharing::{OwnLink, Person, ReadLetter};
+use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
+use image_cloud_base::units::format::pluralize;
+use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSession};
 
-use crate::support::confirm::agrees;
+use crate::support::confirm::confirm;
 use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Room, date};
+use crate::support::output::{TableLayout, date};
 
 /// The inbox items that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
-pub struct NumbersArgument {
+pub struct ItemNumbersArgument {
     /// Item numbers from `client inbox`: one or more numbers, ranges such as 8-47, or `all`
     #[arg(value_name = "NUMBER", required = true)]
-    numbers: Vec<Numbers>,
+    numbers: Vec<ItemSelector>,
     /// Skip the confirmation prompt for ranges and `all`
     #[arg(short, long)]
     yes: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Numbers {
-    One(u64),
+enum ItemSelector {
+    Single(u64),
     /// All applicable items in the range.
-    Within(RangeInclusive<u64>),
+    Range(RangeInclusive<u64>),
 }
 
-impl FromStr for Numbers {
+impl FromStr for ItemSelector {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Numbers, String> {
-        let within = |(first, last): (&str, &str)| Some(Numbers::Within(first.parse().ok()?..=last.parse().ok()?));
-        let one = || text.parse().ok().map(Numbers::One);
-        let numbers = match text {
-            "all" => Some(Numbers::Within(0..=u64::MAX)),
-            _ => one().or_else(|| text.split_once('-').and_then(within)),
+    fn from_str(text: &str) -> Result<ItemSelector, String> {
+        let parse_range =
+            |(first, last): (&str, &str)| Some(ItemSelector::Range(first.parse().ok()?..=last.parse().ok()?));
+        let parse_single = || text.parse().ok().map(ItemSelector::Single);
+        let selector = match text {
+            "all" => Some(ItemSelector::Range(0..=u64::MAX)),
+            _ => parse_single().or_else(|| text.split_once('-').and_then(parse_range)),
         };
-        numbers.ok_or_else(|| "a number is expected, a range as in 8-47, or \"all\"".to_owned())
+        selector.ok_or_else(|| "a number is expected, a range as in 8-47, or \"all\"".to_owned())
     }
 }
 
-impl NumbersArgument {
-    /// Returns the selected item numbers without duplicates. A range expands to the items in it that match `is_meant`;
-    /// these are listed for confirmation because the user did not name them individually. `does` is the verb for the
+impl ItemNumbersArgument {
+    /// Returns the selected item numbers without duplicates. A range expands to the items in it that match `is_applicable`;
+    /// these are listed for confirmation because the user did not name them individually. `verb` is the verb for the
     /// prompt, e.g. "withdraws". `links` are the share links that the command can close.
-    pub async fn choose(
+    pub async fn resolve(
         &self,
-        person: &Person,
-        does: &str,
-        is_meant: impl Fn(&Letter) -> bool,
-        links: &[OwnLink],
+        session: &UserSession,
+        verb: &str,
+        is_applicable: impl Fn(&InboxItem) -> bool,
+        links: &[DecryptedShareLink],
     ) -> Result<Vec<u64>, CommandError> {
-        let is_within = |number: u64| {
-            self.numbers.iter().any(|numbers| matches!(numbers, Numbers::Within(range) if range.contains(&number)))
+        let is_in_range = |number: u64| {
+            self.numbers
+                .iter()
+                .any(|selector| matches!(selector, ItemSelector::Range(range) if range.contains(&number)))
         };
-        let mut chosen: BTreeSet<u64> = self
+        let mut selected: BTreeSet<u64> = self
             .numbers
             .iter()
-            .filter_map(|one| if let Numbers::One(number) = one { Some(*number) } else { None })
+            .filter_map(|selector| if let ItemSelector::Single(number) = selector { Some(*number) } else { None })
             .collect();
-        if self.numbers.iter().all(|numbers| matches!(numbers, Numbers::One(_))) {
-            return Ok(chosen.into_iter().collect());
+        if self.numbers.iter().all(|selector| matches!(selector, ItemSelector::Single(_))) {
+            return Ok(selected.into_iter().collect());
         }
-        let mut found = person.letters().await?;
-        found.retain(|read| is_within(read.letter.number) && is_meant(&read.letter));
-        let links: Vec<&OwnLink> = links.iter().filter(|link| is_within(link.number)).collect();
-        if found.is_empty() && links.is_empty() && chosen.is_empty() {
+        let mut items = session.inbox().await?;
+        items.retain(|item| is_in_range(item.letter.number) && is_applicable(&item.letter));
+        let links: Vec<&DecryptedShareLink> = links.iter().filter(|link| is_in_range(link.number)).collect();
+        if items.is_empty() && links.is_empty() && selected.is_empty() {
             return Err(CommandError::new(Exit::NotFound, "nothing there can be answered so: see `client inbox`"));
         }
-        let has_found = !found.is_empty() || !links.is_empty();
-        if !self.yes && has_found {
-            let me = person.identity.user();
-            found.iter().for_each(|read| eprintln!("{:<5} {}", read.letter.number, sentence(read, me)));
-            for OwnLink { number, name, pictures, .. } in &links {
+        let has_matches = !items.is_empty() || !links.is_empty();
+        if !self.yes && has_matches {
+            let user_id = session.identity.user();
+            items.iter().for_each(|item| eprintln!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
+            for DecryptedShareLink { number, name, pictures, .. } in &links {
                 eprintln!("{number:<5} a link for {} to {pictures}", name.as_deref().unwrap_or("?"));
             }
-            agrees(&format!("this {does} all that is shown here"), "Go on?").await?;
+            confirm(&format!("this {verb} all that is shown here"), "Go on?").await?;
         }
-        chosen.extend(found.iter().map(|read| read.letter.number).chain(links.iter().map(|link| link.number)));
-        Ok(chosen.into_iter().collect())
+        selected.extend(items.iter().map(|item| item.letter.number).chain(links.iter().map(|link| link.number)));
+        Ok(selected.into_iter().collect())
     }
 }
 
-/// Describes an inbox item from the perspective of `me`, its sender or recipient.
-pub fn sentence(read: &ReadLetter, me: UserId) -> String {
-    let Letter { from, to, matter, state, until, left, presence, kept, .. } = &read.letter;
-    let picture = picture(read);
-    let whom = to.as_ref().map_or("the owner", |user| &user.name);
-    let is_mine = from.id == me;
-    let says = match matter {
-        Matter::Request { views } if is_mine => {
-            format!("you asked {whom} for {} of {picture}", count(*views, "view", "views"))
+/// Describes an inbox item from the perspective of `user_id`, its sender or recipient.
+pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
+    let InboxItem { from, to, matter, state, until, left, presence, kept, .. } = &item.letter;
+    let image = image_name(item);
+    let recipient = to.as_ref().map_or("the owner", |user| &user.name);
+    let is_outgoing = from.id == user_id;
+    let summary = match matter {
+        InboxItemKind::Request { views } if is_outgoing => {
+            format!("you asked {recipient} for {} of {image}", pluralize(*views, "view", "views"))
         }
-        Matter::Request { views } => format!("{} asks for {} of {picture}", from.name, count(*views, "view", "views")),
-        Matter::Offer { .. } if is_mine => format!("you offer {picture} to {whom}"),
-        Matter::Offer { .. } => {
-            let views = count(left.unwrap_or_default(), "view", "views");
-            let place = match (kept, presence) {
+        InboxItemKind::Request { views } => {
+            format!("{} asks for {} of {image}", from.name, pluralize(*views, "view", "views"))
+        }
+        InboxItemKind::Offer { .. } if is_outgoing => format!("you offer {image} to {recipient}"),
+        InboxItemKind::Offer { .. } => {
+            let views = pluralize(left.unwrap_or_default(), "view", "views");
+            let availability = match (kept, presence) {
                 (Some(_), _) => "the cluster has it".to_owned(),
                 (None, Some(_)) => format!("{} is here", from.name),
                 (None, None) => format!("{} is away", from.name),
             };
-            format!("{} offers {picture}, {views}; {place}", from.name)
+            format!("{} offers {image}, {views}; {availability}", from.name)
         }
     };
     match state {
-        LetterState::Open if is_mine => format!("{says}: no answer yet, kept until {}", date(*until)),
-        LetterState::Open => says,
-        LetterState::Approved { views } if is_mine => {
-            format!("{says}: approved, {}; open it with `client view`", count(*views, "view", "views"))
+        InboxItemState::Open if is_outgoing => format!("{summary}: no answer yet, kept until {}", date(*until)),
+        InboxItemState::Open => summary,
+        InboxItemState::Approved { views } if is_outgoing => {
+            format!("{summary}: approved, {}; open it with `client view`", pluralize(*views, "view", "views"))
         }
-        LetterState::Approved { views } => format!("{says}: approved, {}", count(*views, "view", "views")),
-        LetterState::Refused => format!("{says}: refused"),
-        LetterState::Withdrawn => format!("{says}: withdrawn"),
-        LetterState::Fetched => format!("{says}: fetched"),
+        InboxItemState::Approved { views } => format!("{summary}: approved, {}", pluralize(*views, "view", "views")),
+        InboxItemState::Refused => format!("{summary}: refused"),
+        InboxItemState::Withdrawn => format!("{summary}: withdrawn"),
+        InboxItemState::Fetched => format!("{summary}: fetched"),
     }
 }
 
 /// Returns the image's name, or a prefix of its ID.
-pub fn picture(read: &ReadLetter) -> String {
-    read.picture.clone().unwrap_or_else(|| format!("picture {}", Room::Little.id(read.letter.image)))
+pub fn image_name(item: &DecryptedInboxItem) -> String {
+    item.picture.clone().unwrap_or_else(|| format!("picture {}", TableLayout::Compact.id(item.letter.image)))
 }

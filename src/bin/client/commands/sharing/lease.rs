@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use image_cloud_base::protocol::rights::MOST_VIEWS;
+use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format;
-use image_cloud_base::units::parse::{duration, whole};
-use image_cloud_client::sharing::Leased;
+use image_cloud_base::units::parse::{integer_parser, parse_duration};
+use image_cloud_client::sharing::LeaseOutcome;
 use serde_json::json;
 
-use crate::commands::sharing::view::left;
-use crate::support::batch::answer;
+use crate::commands::sharing::view::format_views_left;
+use crate::support::batch::run_and_print;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::identity::UserArguments;
 use crate::support::output::{Format, date};
@@ -37,10 +37,10 @@ pub struct Arguments {
     pub images: ImagesArgument,
     // `views` and `time` are required, but not with a subcommand: hence `Option`.
     /// Number of views per image
-    #[arg(long, value_name = "N", required = true, value_parser = whole(1..=MOST_VIEWS))]
+    #[arg(long, value_name = "N", required = true, value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: Option<u64>,
     /// Lease duration
-    #[arg(long = "for", value_name = "TIME", required = true, value_parser = duration)]
+    #[arg(long = "for", value_name = "TIME", required = true, value_parser = parse_duration)]
     pub time: Option<Duration>,
     #[command(flatten)]
     pub user: UserArguments,
@@ -56,7 +56,7 @@ pub enum Command {
         #[command(flatten)]
         images: ImagesArgument,
         /// Number of views per image
-        #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
+        #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
         views: u64,
         #[command(flatten)]
         user: UserArguments,
@@ -66,41 +66,48 @@ pub enum Command {
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { command, images, views, time, user, output } = arguments;
     if let Some(Command::Return { images, views, user }) = command {
-        return give_back(images, *views, user, target, *output).await;
+        return return_views(images, *views, user, target, *output).await;
     }
     let (Some(views), Some(time)) = (*views, *time) else {
         return Err(CommandError::new(Exit::Usage, "use client lease locked.png --views 2 --for 24h"));
     };
-    let person = user.open(target, None).await?;
-    let leased = RefCell::new(BTreeSet::new());
-    let lease = async |image: &Path| {
+    let session = user.open(target, None).await?;
+    let seen_images = RefCell::new(BTreeSet::new());
+    let lease_one = async |image: &Path| {
         let file = sealed_files::find(image, &user.keys, target)?;
-        if !leased.borrow_mut().insert(file.image) {
+        if !seen_images.borrow_mut().insert(file.image) {
             return Err(CommandError::new(Exit::Usage, "the same picture is among the others"));
         }
-        let Leased { until, answer } = person.lease(&file, views, time).await?;
-        let right = left(answer.right);
-        let leased = json!({
-            "image": file.image, "views": views, "until": until, "right": answer.right, "commit": answer.commit
+        let LeaseOutcome { until, answer: response } = session.lease(&file, views, time).await?;
+        let remaining = format_views_left(response.right);
+        let json_output = json!({
+            "image": file.image, "views": views, "until": until, "right": response.right, "commit": response.commit
         });
-        Ok((leased, format!("leased {} until {}: {right}", format::count(views, "view", "views"), date(until))))
+        Ok((
+            json_output,
+            format!("leased {} until {}: {remaining}", format::pluralize(views, "view", "views"), date(until)),
+        ))
     };
-    answer(&images.paths()?, "leased views of", *output, lease).await
+    run_and_print(&images.paths()?, "leased views of", *output, lease_one).await
 }
 
-async fn give_back(
+async fn return_views(
     images: &ImagesArgument,
     views: u64,
     user: &UserArguments,
     target: &TargetArguments,
     format: Format,
 ) -> Result<(), CommandError> {
-    let person = user.open(target, None).await?;
-    let give_back = async |image: &Path| {
+    let session = user.open(target, None).await?;
+    let return_one = async |image: &Path| {
         let file = sealed_files::find(image, &user.keys, target)?;
-        let (returned, answer) = person.give_back(&file, views).await?;
-        let line = format!("gave back {}: {}", format::count(returned, "view", "views"), left(answer.right));
-        Ok((answer, line))
+        let (returned_views, response) = session.return_views(&file, views).await?;
+        let line = format!(
+            "gave back {}: {}",
+            format::pluralize(returned_views, "view", "views"),
+            format_views_left(response.right)
+        );
+        Ok((response, line))
     };
-    answer(&images.paths()?, "gave back views of", format, give_back).await
+    run_and_print(&images.paths()?, "gave back views of", format, return_one).await
 }

@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::rights::{ImageAction, MOST_VIEWS, Right};
-use image_cloud_base::protocol::sharing::Look;
-use image_cloud_base::protocol::user::Date;
+use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS, Right};
+use image_cloud_base::protocol::sharing::RightsInfo;
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::units::format::count;
-use image_cloud_base::units::parse::{duration, whole};
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::Person;
+use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::parse::{integer_parser, parse_duration};
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::UserSession;
 
-use crate::commands::sharing::grantee::{locked_from, whose};
-use crate::commands::sharing::view::left;
-use crate::commands::sharing::view_history::AboutArguments;
-use crate::support::batch::{answer, ask};
-use crate::support::confirm::agrees;
+use crate::commands::sharing::grantee::{expand_originals, resolve_grantee};
+use crate::commands::sharing::view::format_views_left;
+use crate::commands::sharing::view_history::ImageQueryArguments;
+use crate::support::batch::{run_and_print, run_per_image};
+use crate::support::confirm::confirm;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::identity::UserArguments;
 use crate::support::output::{Format, date, new_table, print_table};
@@ -48,7 +48,7 @@ Examples:
 Looking spends nothing.")]
 pub struct RightsArguments {
     #[command(flatten)]
-    pub about: AboutArguments,
+    pub about: ImageQueryArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -62,7 +62,7 @@ pub struct GrantArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
     /// Number of views to add
-    #[arg(long, value_name = "N", value_parser = whole(1..=MOST_VIEWS))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
     pub action: ActionArguments,
@@ -78,7 +78,7 @@ pub struct QuotaArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
     /// New number of remaining views
-    #[arg(long, value_name = "N", value_parser = whole(0..=MOST_VIEWS))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(0..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
     pub action: ActionArguments,
@@ -110,7 +110,7 @@ pub struct ExpireArguments {
     #[command(flatten)]
     pub images: ImagesArgument,
     /// Time until the permissions expire
-    #[arg(long = "in", id = "within", value_name = "TIME", value_parser = duration)]
+    #[arg(long = "in", id = "within", value_name = "TIME", value_parser = parse_duration)]
     pub within: Option<Duration>,
     /// Remove the expiration time
     #[arg(long)]
@@ -156,136 +156,145 @@ pub struct BurnArguments {
 
 pub async fn grant(arguments: &GrantArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let GrantArguments { images, views, action } = arguments;
-    let ((images, to), person) = (images.parts()?, action.user.open(target, None).await?);
-    let (images, user) = whose(images, &to, true, &person, &action.user.keys, target).await?;
-    let done = format!("granted {to} {}", count(*views, "more view", "more views"));
-    act(&person, &images, ImageAction::Grant { user, views: *views }, action, target, &done).await
+    let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
+    let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
+    let message = format!("granted {grantee} {}", pluralize(*views, "more view", "more views"));
+    apply_action(&session, &images, ImageAction::Grant { user, views: *views }, action, target, &message).await
 }
 
 pub async fn quota(arguments: &QuotaArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let QuotaArguments { images, views, action } = arguments;
-    let ((images, of), person) = (images.parts()?, action.user.open(target, None).await?);
-    let (images, user) = whose(images, &of, true, &person, &action.user.keys, target).await?;
-    let done = format!("set how many views {of} has left");
-    act(&person, &images, ImageAction::SetQuota { user, left: *views }, action, target, &done).await
+    let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
+    let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
+    let message = format!("set how many views {grantee} has left");
+    apply_action(&session, &images, ImageAction::SetQuota { user, left: *views }, action, target, &message).await
 }
 
 pub async fn revoke(arguments: &RevokeArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action } = arguments;
-    let ((images, from), person) = (images.parts()?, action.user.open(target, None).await?);
-    let (images, user) = whose(images, &from, false, &person, &action.user.keys, target).await?;
-    let done = format!("revoked {from}'s right");
-    act(&person, &images, ImageAction::Revoke { user }, action, target, &done).await
+    let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
+    let (images, user) = resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await?;
+    let message = format!("revoked {grantee}'s right");
+    apply_action(&session, &images, ImageAction::Revoke { user }, action, target, &message).await
 }
 
 pub async fn expire(arguments: &ExpireArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let ExpireArguments { images, within, action, .. } = arguments;
-    let person = action.user.open(target, None).await?;
-    let images = locked_from(images.paths()?, &person, target)?;
-    let at = within.map(from_now);
-    let done = at.map_or_else(|| "the rights do not end".to_owned(), |at| format!("the rights end at {}", date(at)));
-    act(&person, &images, ImageAction::Expire { at }, action, target, &done).await
+    let session = action.user.open(target, None).await?;
+    let images = expand_originals(images.paths()?, &session, target)?;
+    let expires_at = within.map(timestamp_after);
+    let message = expires_at.map_or_else(
+        || "the rights do not end".to_owned(),
+        |expires_at| format!("the rights end at {}", date(expires_at)),
+    );
+    apply_action(&session, &images, ImageAction::Expire { at: expires_at }, action, target, &message).await
 }
 
 pub async fn returns(arguments: &ReturnsArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let ReturnsArguments { images, allow, action, .. } = arguments;
-    let person = action.user.open(target, None).await?;
-    let images = locked_from(images.paths()?, &person, target)?;
-    let done = format!("leased views may {}be given back", if *allow { "" } else { "not " });
-    act(&person, &images, ImageAction::AllowReturns { allowed: *allow }, action, target, &done).await
+    let session = action.user.open(target, None).await?;
+    let images = expand_originals(images.paths()?, &session, target)?;
+    let message = format!("leased views may {}be given back", if *allow { "" } else { "not " });
+    apply_action(&session, &images, ImageAction::AllowReturns { allowed: *allow }, action, target, &message).await
 }
 
 pub async fn burn(arguments: &BurnArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let BurnArguments { images, yes, action } = arguments;
-    let (images, person) = (images.paths()?, action.user.open(target, None).await?);
+    let (images, session) = (images.paths()?, action.user.open(target, None).await?);
     if images.len() > 1 && !yes {
-        let loss = format!("you give up all views that you have left of {} pictures", images.len());
-        agrees(&loss, "Burn them?").await?;
+        let consequence = format!("you give up all views that you have left of {} pictures", images.len());
+        confirm(&consequence, "Burn them?").await?;
     }
-    act(&person, &images, ImageAction::Burn, action, target, "gave up what was left").await
+    apply_action(&session, &images, ImageAction::Burn, action, target, "gave up what was left").await
 }
 
-/// Returns the timestamp `time` from now, by the local clock.
-pub fn from_now(time: Duration) -> Date {
-    Date(unix_millis().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+/// Returns the timestamp `delay` from now, by the local clock.
+pub fn timestamp_after(delay: Duration) -> UnixMillis {
+    UnixMillis(unix_millis().saturating_add(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)))
 }
 
-async fn act(
-    person: &Person,
+async fn apply_action(
+    session: &UserSession,
     images: &[PathBuf],
-    what: ImageAction,
+    action: ImageAction,
     arguments: &ActionArguments,
     target: &TargetArguments,
-    done: &str,
+    message: &str,
 ) -> Result<(), CommandError> {
     if images.len() > 1 && arguments.request_id.is_some() {
         let text = "--request-id repeats the request about one picture: name that one alone";
         return Err(CommandError::new(Exit::Usage, text));
     }
-    let act = async |image: &Path| {
+    let apply_one = async |image: &Path| {
         let file = sealed_files::find(image, &arguments.user.keys, target)?;
-        let id = arguments.request_id.unwrap_or_else(fresh_id);
-        let answer = person.act(&file, what, id).await.map_err(|error| {
-            let is_open = error.refusal().is_none_or(|code| code.is_worth_a_retry());
+        let id = arguments.request_id.unwrap_or_else(new_request_id);
+        let response = session.act(&file, action, id).await.map_err(|error| {
+            let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
             let error = CommandError::from(error);
-            if is_open { error.left_open(id) } else { error }
+            if is_outcome_unknown { error.with_unknown_outcome(id) } else { error }
         })?;
-        let right = answer.right.map_or_else(String::new, |right| format!(": {}", left(Some(right))));
-        Ok((answer, format!("{done}{right}")))
+        let remaining =
+            response.right.map_or_else(String::new, |remaining| format!(": {}", format_views_left(Some(remaining))));
+        Ok((response, format!("{message}{remaining}")))
     };
-    answer(images, "changed the rights to", arguments.output, act).await
+    run_and_print(images, "changed the rights to", arguments.output, apply_one).await
 }
 
 pub async fn rights(RightsArguments { about }: &RightsArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let (images, person) = (about.images.paths()?, about.user.open(target, None).await?);
-    let images = locked_from(images, &person, target)?;
-    let look = async |image: &Path| {
+    let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);
+    let images = expand_originals(images, &session, target)?;
+    let query = async |image: &Path| {
         let file = sealed_files::find(image, &about.user.keys, target)?;
-        let mut look = person.cluster.look(person.signer(), fresh_id(), &file.look(u64::MAX)).await?;
-        if let Some(owned) = &mut look.owned {
+        let mut info =
+            session.cluster.query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX)).await?;
+        if let Some(owned) = &mut info.owned {
             owned.audit.clear();
         }
-        Ok(look)
+        Ok(info)
     };
-    let looks = ask(&images, look, |_| ()).await;
-    if about.output == Format::Json || looks.results.is_empty() {
-        return looks.print_json("showed");
+    let outcome = run_per_image(&images, query, |_| ()).await;
+    if about.output == Format::Json || outcome.results.is_empty() {
+        return outcome.print_json("showed");
     }
-    let me = person.identity.user();
-    let rights = |look: &Look| -> Vec<(UserId, Right)> {
-        match &look.owned {
+    let user_id = session.identity.user();
+    let rights_by_user = |info: &RightsInfo| -> Vec<(UserId, Right)> {
+        match &info.owned {
             Some(owned) => owned.rights.iter().map(|(user, right)| (*user, *right)).collect(),
-            None => look.right.map(|right| (me, right)).into_iter().collect(),
+            None => info.right.map(|right| (user_id, right)).into_iter().collect(),
         }
     };
-    let users =
-        looks.results.iter().flat_map(|(_, look)| rights(look).into_iter().map(|(user, _)| user).chain([look.owner]));
-    let names = person.names(users).await?;
+    let users = outcome
+        .results
+        .iter()
+        .flat_map(|(_, info)| rights_by_user(info).into_iter().map(|(user, _)| user).chain([info.owner]));
+    let names = session.names(users).await?;
     // The image and expiry columns are shown only for multiple images.
     let columns = if images.len() > 1 { 0..10 } else { 1..9 };
     let table = |_| {
         let mut table = new_table();
         let header = ["IMAGE", "USER", "LEFT", "GRANTED", "SPENT", "LEASED", "REVOKED", "BURNT", "", "ENDS"];
         table.set_header(&header[columns.clone()]);
-        for (image, look) in &looks.results {
-            for (user, right) in rights(look) {
+        for (image, info) in &outcome.results {
+            for (user, right) in rights_by_user(info) {
                 let Right { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
-                let numbers = [left, granted, spent, leased, revoked, burnt].map(|number| number.to_string());
+                let counts = [left, granted, spent, leased, revoked, burnt].map(|number| number.to_string());
                 let state = if is_revoked { "revoked" } else { "" };
-                let ends = look.expires.map_or_else(|| "never".to_owned(), date);
-                let (first, last) = ([image.display().to_string(), names.of(user)], [state.to_owned(), ends]);
-                table.add_row(&[&first[..], &numbers, &last].concat()[columns.clone()]);
+                let expiry = info.expires.map_or_else(|| "never".to_owned(), date);
+                let (first, last) =
+                    ([image.display().to_string(), names.display_name(user)], [state.to_owned(), expiry]);
+                table.add_row(&[&first[..], &counts, &last].concat()[columns.clone()]);
             }
         }
         table
     };
-    let optional = [7, 6, 5, 9].map(|column| column - columns.start);
-    print_table(table, &optional)?;
-    if let [(_, look)] = &looks.results[..]
+    let optional_columns = [7, 6, 5, 9].map(|column| column - columns.start);
+    print_table(table, &optional_columns)?;
+    if let [(_, info)] = &outcome.results[..]
         && images.len() == 1
     {
-        let ends = look.expires.map_or_else(|| "do not end".to_owned(), |at| format!("end at {}", date(at)));
-        eprintln!("owned by {}, who opens it uncounted; the rights {ends}", names.of(look.owner));
+        let expiry =
+            info.expires.map_or_else(|| "do not end".to_owned(), |expires_at| format!("end at {}", date(expires_at)));
+        eprintln!("owned by {}, who opens it uncounted; the rights {expiry}", names.display_name(info.owner));
     }
-    looks.summary("showed", "pictures")
+    outcome.summarize("showed", "pictures")
 }

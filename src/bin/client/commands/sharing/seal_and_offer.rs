@@ -9,30 +9,33 @@ use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::User;
 use image_cloud_client::SealedFile;
-use image_cloud_client::keystore::{KeptPicture, OriginalHash};
+use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
 use image_cloud_client::sharing::output_file::Sink;
-use image_cloud_client::sharing::{Glimpse, Person};
-use image_cloud_image::{Format, Limits, Preview};
+use image_cloud_client::sharing::{PreviewMetadata, UserSession};
+use image_cloud_image::{Format, Limits, PreviewKind};
 
 use crate::support::exit::{CommandError, Exit};
 use crate::support::files;
 use crate::support::image_job::file_name;
-use crate::support::seal::{Owner, each_picture};
+use crate::support::seal::{OwnerSealer, for_each_image};
 
 /// Sharing options beyond view quotas.
 #[derive(Clone, Debug, Default)]
-pub struct Extras {
+pub struct ShareExtras {
     /// Whether to store a copy in the cluster, if the cluster supports it.
-    pub is_kept: bool,
+    pub stores_in_cluster: bool,
     /// Preview shown for unopened images.
-    pub preview: Option<Preview>,
+    pub preview: Option<PreviewKind>,
     /// Album that the images belong to.
     pub album: Option<String>,
 }
 
 /// Fails if the owner is among the recipients.
-pub fn refuse_owner(owner: &Person, readers: &BTreeMap<UserId, u64>) -> Result<(), CommandError> {
-    if readers.contains_key(&owner.identity.user()) {
+pub fn reject_owner_as_recipient(
+    session: &UserSession,
+    recipients: &BTreeMap<UserId, u64>,
+) -> Result<(), CommandError> {
+    if recipients.contains_key(&session.identity.user()) {
         let text = "the pictures are yours, and you open them at any time: name others with --to";
         return Err(CommandError::new(Exit::Usage, text));
     }
@@ -41,147 +44,157 @@ pub fn refuse_owner(owner: &Person, readers: &BTreeMap<UserId, u64>) -> Result<(
 
 /// Shares images from one owner with a fixed set of recipients.
 pub struct Sharer {
-    pub owner: Owner,
-    extras: Extras,
+    pub sealer: OwnerSealer,
+    extras: ShareExtras,
     limits: Limits,
     /// Recipients, in command-line order.
-    to: Vec<User>,
+    recipients: Vec<User>,
     /// Images previously sealed on this machine.
-    before: Vec<KeptPicture>,
+    catalog: Vec<CatalogEntry>,
     /// Images shared so far.
-    shared: RefCell<Vec<ImageId>>,
+    shared_images: RefCell<Vec<ImageId>>,
 }
 
 impl Sharer {
-    pub async fn new(owner: Owner, extras: Extras, limits: Limits) -> Result<Sharer, CommandError> {
-        refuse_owner(&owner.person, &owner.readers)?;
-        let before = owner.person.identity.pictures()?;
-        let to = stream::iter(&owner.sharing.to).then(async |(name, _)| owner.person.known(name).await);
-        let to: Vec<User> = to.try_collect().await?;
-        let is_kept = owner.person.about.keeps_pictures && extras.is_kept;
-        Ok(Sharer { owner, extras: Extras { is_kept, ..extras }, limits, to, before, shared: RefCell::default() })
+    pub async fn new(sealer: OwnerSealer, extras: ShareExtras, limits: Limits) -> Result<Sharer, CommandError> {
+        reject_owner_as_recipient(&sealer.session, &sealer.recipients)?;
+        let catalog = sealer.session.identity.catalog_entries()?;
+        let recipients = stream::iter(&sealer.options.to).then(async |(name, _)| sealer.session.get_user(name).await);
+        let recipients: Vec<User> = recipients.try_collect().await?;
+        let stores_in_cluster = sealer.session.about.keeps_pictures && extras.stores_in_cluster;
+        Ok(Sharer {
+            sealer,
+            extras: ShareExtras { stores_in_cluster, ..extras },
+            limits,
+            recipients,
+            catalog,
+            shared_images: RefCell::default(),
+        })
     }
 
     /// Returns whether recipients can fetch the images from the cluster while this machine is offline.
-    pub fn is_kept(&self) -> bool {
-        self.extras.is_kept
+    pub fn stores_in_cluster(&self) -> bool {
+        self.extras.stores_in_cluster
     }
 
     /// Shares each image and prints a status line. An image that this user has already sealed is offered as is.
-    pub async fn share(&self, places: &[(PathBuf, Sink)]) -> Result<(), CommandError> {
-        let share = async |input: &Path, picture: Bytes, sink: &Sink| self.share_one(input, picture, sink).await;
+    pub async fn share(&self, targets: &[(PathBuf, Sink)]) -> Result<(), CommandError> {
+        let share = async |input: &Path, contents: Bytes, sink: &Sink| self.share_one(input, contents, sink).await;
         // Inputs may already be sealed, so they may exceed the size limit for originals.
-        each_picture(places, |input| files::read(input, &self.limits), &self.owner.person.cluster, share).await
+        for_each_image(targets, |input| files::read(input, &self.limits), &self.sealer.session.cluster, share).await
     }
 
     /// Returns the IDs of the images shared so far.
-    pub fn shared(&self) -> Vec<ImageId> {
-        self.shared.borrow().clone()
+    pub fn shared_images(&self) -> Vec<ImageId> {
+        self.shared_images.borrow().clone()
     }
 
-    async fn share_one(&self, input: &Path, picture: Bytes, sink: &Sink) -> Result<String, CommandError> {
-        let Sharer { owner, limits, .. } = self;
+    async fn share_one(&self, input: &Path, contents: Bytes, sink: &Sink) -> Result<String, CommandError> {
+        let Sharer { sealer, limits, .. } = self;
         // Only these formats can hold a sealed image. Probing a photo for one takes longer than sealing it.
-        if matches!(Format::of(&picture), Some(Format::Png | Format::WebP))
-            && let Ok(locked) = SealedFile::of(picture.clone(), limits.clone())
+        if matches!(Format::detect(&contents), Some(Format::Png | Format::WebP))
+            && let Ok(sealed) = SealedFile::parse(contents.clone(), limits.clone())
         {
-            return self.offer_again(&locked, None, input).await;
+            return self.offer_existing(&sealed, None, input).await;
         }
         // A new expiration time requires sealing the image again.
-        let before = owner.sharing.expires.is_none().then(|| self.locked_before(&picture, sink)).flatten();
-        if let Some((locked, place)) = before {
-            match self.offer_again(&locked, Some(&picture), place).await {
+        let existing = sealer.options.expires.is_none().then(|| self.find_existing_sealed(&contents, sink)).flatten();
+        if let Some((sealed, path)) = existing {
+            match self.offer_existing(&sealed, Some(&contents), path).await {
                 // The existing image no longer accepts grants, e.g. because it has expired.
                 Err(error) if error.exit == Exit::Denied => {}
-                offered => return offered,
+                result => return result,
             }
         }
-        let locked = owner.lock(input, picture.clone(), sink).await?;
-        let place = locked.place.name();
+        let sealed = sealer.seal(input, contents.clone(), sink).await?;
+        let location = sealed.output.name();
         // `client serve` serves the image from the path recorded here.
-        let file =
-            owner.keep(input, &picture, &locked).map_err(|error| self.not_offered(&place, &owner.sharing.to, error))?;
-        Ok(format!("{}{}", locked.line, self.offer(&file, Some(&picture), &place).await?))
+        let file = sealer
+            .add_to_catalog(input, &contents, &sealed)
+            .map_err(|error| self.offer_error(&location, &sealer.options.to, error))?;
+        Ok(format!("{}{}", sealed.line, self.offer(&file, Some(&contents), &location).await?))
     }
 
     /// Returns the sealed file for `original` if one already exists at the output path.
-    fn locked_before<'a>(&self, original: &[u8], sink: &'a Sink) -> Option<(SealedFile, &'a Path)> {
-        let place = sink.file()?;
-        let file = SealedFile::of(files::read(place, &self.limits).ok()?, self.limits.clone()).ok()?;
-        let hash = Some(OriginalHash::of(original));
-        self.before.iter().any(|kept| kept.image == file.image && kept.original == hash).then_some((file, place))
+    fn find_existing_sealed<'a>(&self, original: &[u8], sink: &'a Sink) -> Option<(SealedFile, &'a Path)> {
+        let path = sink.file()?;
+        let file = SealedFile::parse(files::read(path, &self.limits).ok()?, self.limits.clone()).ok()?;
+        let hash = Some(OriginalHash::from_bytes(original));
+        self.catalog.iter().any(|entry| entry.image == file.image && entry.original == hash).then_some((file, path))
     }
 
     /// Grants views of an already sealed image and offers it.
-    async fn offer_again(
+    async fn offer_existing(
         &self,
         file: &SealedFile,
         original: Option<&Bytes>,
         input: &Path,
     ) -> Result<String, CommandError> {
-        let Owner { person, sharing, readers, .. } = &self.owner;
-        let place = input.display().to_string();
+        let OwnerSealer { session: person, options: sharing, recipients, .. } = &self.sealer;
+        let location = input.display().to_string();
         if sharing.expires.is_some() {
             let text =
-                format!("{place} is locked already: `client expire` says when the rights of all its readers end");
+                format!("{location} is locked already: `client expire` says when the rights of all its readers end");
             return Err(CommandError::new(Exit::Usage, text));
         }
-        person.allow(file, readers).await?;
-        let kept = person.identity.picture(file.image)?;
-        let name = kept.map_or_else(|| file_name(input), |kept| kept.name);
-        person.identity.keep(&file.to_keep(name, absolute(input).ok()))?;
-        Ok(format!("{place} was locked already{}", self.offer(file, original, &place).await?))
+        person.set_quotas(file, recipients).await?;
+        let entry = person.identity.catalog_entry(file.image)?;
+        let name = entry.map_or_else(|| file_name(input), |entry| entry.name);
+        person.identity.save_catalog_entry(&file.to_catalog_entry(name, absolute(input).ok()))?;
+        Ok(format!("{location} was locked already{}", self.offer(file, original, &location).await?))
     }
 
-    /// Offers the sealed image at `place` to the recipients. Returns the suffix for the status line.
-    async fn offer(&self, file: &SealedFile, original: Option<&Bytes>, place: &str) -> Result<String, CommandError> {
-        let Owner { person, sharing, .. } = &self.owner;
-        let glimpse = self.glimpse(file.image, original)?;
+    /// Offers the sealed image at `location` to the recipients. Returns the suffix for the status line.
+    async fn offer(&self, file: &SealedFile, original: Option<&Bytes>, location: &str) -> Result<String, CommandError> {
+        let OwnerSealer { session: person, options: sharing, .. } = &self.sealer;
+        let metadata = self.build_preview(file.image, original)?;
         if sharing.to.is_empty() {
-            self.shared.borrow_mut().push(file.image);
+            self.shared_images.borrow_mut().push(file.image);
             return Ok(String::new());
         }
-        let copy = if self.extras.is_kept { person.keep(file, &glimpse).await } else { Ok(None) };
-        let copy = copy.map_err(|error| self.not_offered(place, &sharing.to, error.into()))?;
+        let blob = if self.extras.stores_in_cluster { person.upload_blob(file, &metadata).await } else { Ok(None) };
+        let blob = blob.map_err(|error| self.offer_error(location, &sharing.to, error.into()))?;
         let mut failed = Vec::new();
-        for (named, reader) in sharing.to.iter().zip(&self.to) {
+        for (quota, recipient) in sharing.to.iter().zip(&self.recipients) {
             // Offer sequentially so that the offers follow the order of the names.
-            let offered = person.offer_copy(file, reader, copy.as_ref()).await;
-            failed.extend(offered.err().map(|error| (named.clone(), error)));
+            let result = person.offer_with_blob(file, recipient, blob.as_ref()).await;
+            failed.extend(result.err().map(|error| (quota.clone(), error)));
         }
-        let (rest, errors): (Vec<_>, Vec<_>) = failed.into_iter().unzip();
+        let (remaining, errors): (Vec<_>, Vec<_>) = failed.into_iter().unzip();
         if let Some(error) = errors.into_iter().next() {
-            return Err(self.not_offered(place, &rest, error.into()));
+            return Err(self.offer_error(location, &remaining, error.into()));
         }
-        self.shared.borrow_mut().push(file.image);
+        self.shared_images.borrow_mut().push(file.image);
         let names: Vec<&str> = sharing.to.iter().map(|(name, _)| name.as_str()).collect();
         Ok(format!("; offered to {}", names.join(", ")))
     }
 
     /// Builds the preview metadata. Recipients added to an album later get the same preview as existing ones.
-    fn glimpse(&self, image: ImageId, original: Option<&Bytes>) -> Result<Glimpse, CommandError> {
-        let identity = &self.owner.person.identity;
-        let Extras { preview, album, .. } = &self.extras;
-        let name = identity.picture(image)?.map(|kept| kept.name);
-        let known = identity.glimpse(image).filter(|known| album.is_some() && known.album == *album);
-        let glimpse = Glimpse { name, album: album.clone(), preview: known.and_then(|known| known.preview) };
-        let glimpse = match (original, preview) {
-            (Some(original), Some(kind)) => glimpse.with_preview(original, *kind, &self.limits),
-            _ => glimpse,
+    fn build_preview(&self, image: ImageId, original: Option<&Bytes>) -> Result<PreviewMetadata, CommandError> {
+        let identity = &self.sealer.session.identity;
+        let ShareExtras { preview, album, .. } = &self.extras;
+        let name = identity.catalog_entry(image)?.map(|entry| entry.name);
+        let cached = identity.preview_metadata(image).filter(|cached| album.is_some() && cached.album == *album);
+        let metadata =
+            PreviewMetadata { name, album: album.clone(), preview: cached.and_then(|cached| cached.preview) };
+        let metadata = match (original, preview) {
+            (Some(original), Some(kind)) => metadata.with_preview(original, *kind, &self.limits),
+            _ => metadata,
         };
         if album.is_some() {
-            identity.keep_glimpse(image, &glimpse)?;
+            identity.save_preview_metadata(image, &metadata)?;
         }
-        Ok(glimpse)
+        Ok(metadata)
     }
 
-    /// Builds the error for an image that was sealed but not offered to the recipients in `rest`. The message includes
+    /// Builds the error for an image that was sealed but not offered to the recipients in `remaining`. The message includes
     /// the command that completes the offer using the sealed file.
-    fn not_offered(&self, place: &str, rest: &[(String, u64)], error: CommandError) -> CommandError {
-        let rest: Vec<String> = rest.iter().map(|(name, views)| format!("{name}={views}")).collect();
-        let user = self.owner.person.identity.name();
-        let again = format!("client share {place} --to {} --user {user}", rest.join(","));
-        let text = error.text.map(|text| format!("it is locked, but not offered: {text}; `{again}` does the rest"));
-        CommandError { text, ..error }
+    fn offer_error(&self, location: &str, remaining: &[(String, u64)], error: CommandError) -> CommandError {
+        let remaining: Vec<String> = remaining.iter().map(|(name, views)| format!("{name}={views}")).collect();
+        let user = self.sealer.session.identity.name();
+        let retry_command = format!("client share {location} --to {} --user {user}", remaining.join(","));
+        let text =
+            error.message.map(|text| format!("it is locked, but not offered: {text}; `{retry_command}` does the rest"));
+        CommandError { message: text, ..error }
     }
 }

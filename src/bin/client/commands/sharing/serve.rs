@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use image_cloud_client::p2p::HandOut;
-use image_cloud_client::sharing::ReadLetter;
+use image_cloud_client::p2p::P2pServer;
+use image_cloud_client::sharing::DecryptedInboxItem;
 use image_cloud_client::web::gallery::Gallery;
 use tokio::signal::unix::SignalKind;
 
 use crate::support::exit::{CommandError, Exit};
 use crate::support::identity::UserArguments;
 use crate::support::output::print_line;
-use crate::support::signals::{IS_SERVING, watch};
+use crate::support::signals::{IS_SERVING, listen_for_signal};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -40,40 +40,41 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let (mut interrupt, mut terminate) = (watch(SignalKind::interrupt())?, watch(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) =
+        (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
     let Arguments { port, page_port, pictures, user } = arguments;
-    let unusable = |error| {
+    let directory_error = |error| {
         let text =
             format!("{} is no directory for pictures: {error}; name another with --pictures", pictures.display());
         CommandError::new(Exit::Usage, text)
     };
-    let directory = pictures.canonicalize().and_then(|path| path.read_dir().map(|_| path)).map_err(unusable)?;
-    let person = Arc::new(user.open(target, None).await?);
-    let name = person.identity.name().to_owned();
-    let gallery = Gallery::new(person.clone(), &directory, &target.limits());
+    let directory = pictures.canonicalize().and_then(|path| path.read_dir().map(|_| path)).map_err(directory_error)?;
+    let session = Arc::new(user.open(target, None).await?);
+    let name = session.identity.name().to_owned();
+    let gallery = Gallery::new(session.clone(), &directory, &target.limits());
     let page = gallery.open(*page_port).map_err(|error| {
         CommandError::new(
-            Exit::Failed,
+            Exit::Failure,
             format!("cannot serve a page at port {page_port}: {error}; choose another with --page-port"),
         )
     })?;
-    let is_mine = |read: &ReadLetter| read.letter.from.id == person.identity.user();
-    let was_here = person.letters().await?.iter().any(|read| is_mine(read) && read.letter.presence.is_some());
-    let hand_out = HandOut::open(person, *port).await?;
+    let is_outgoing = |item: &DecryptedInboxItem| item.letter.from.id == session.identity.user();
+    let was_online = session.inbox().await?.iter().any(|item| is_outgoing(item) && item.letter.presence.is_some());
+    let server = P2pServer::open(session, *port).await?;
     IS_SERVING.store(true, Ordering::Relaxed);
     print_line(&page.address)?;
-    let addresses: Vec<String> = hand_out.addresses().await.iter().map(ToString::to_string).collect();
+    let addresses: Vec<String> = server.addresses().await.iter().map(ToString::to_string).collect();
     eprintln!("open this address in a browser on this machine");
     eprintln!("{name} is here for others, at {}; Ctrl-C ends it", addresses.join(", "));
-    if was_here {
+    if was_online {
         eprintln!("another program of {name} was there for them a moment ago: if it runs still, end that one");
     }
-    let ended = tokio::select! {
-        error = hand_out.stay() => Err(error.into()),
+    let result = tokio::select! {
+        error = server.run() => Err(error.into()),
         _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Err(CommandError::quiet(Exit::Terminated)),
+        _ = terminate.recv() => Err(CommandError::silent(Exit::Terminated)),
     };
-    hand_out.close().await;
+    server.close().await;
     IS_SERVING.store(false, Ordering::Relaxed);
-    ended
+    result
 }

@@ -4,18 +4,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::units::parse::duration;
-use image_cloud_client::sharing::Sharing;
-use image_cloud_image::Preview;
+use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::sharing::ShareOptions;
+use image_cloud_image::PreviewKind;
 
-use crate::commands::sharing::rights::from_now;
-use crate::commands::sharing::seal_and_offer::{Extras, Sharer};
+use crate::commands::sharing::rights::timestamp_after;
+use crate::commands::sharing::seal_and_offer::{ShareExtras, Sharer};
 use crate::commands::sharing::share_links::{self, LinkArgument};
 use crate::support::exit::{CommandError, Exit};
-use crate::support::files::{PicturesArgument, is_pipe};
+use crate::support::files::{InputImagesArgument, is_pipe};
 use crate::support::identity::UserArguments;
-use crate::support::image_job::{DeadlineArguments, Force, FormArgument, OutputArguments};
-use crate::support::seal::{Encryption, Owner, Readers, all_of, places, readers};
+use crate::support::image_job::{DeadlineArguments, ForceArgument, FormArgument, OutputArguments};
+use crate::support::seal::{Encryption, OwnerSealer, Recipients, merge_recipients, parse_recipients, resolve_outputs};
 use crate::support::target::TargetArguments;
 
 /// How much of an unopened image recipients can see.
@@ -27,11 +27,11 @@ pub enum PreviewArgument {
     Sharp,
 }
 
-impl From<PreviewArgument> for Preview {
+impl From<PreviewArgument> for PreviewKind {
     fn from(argument: PreviewArgument) -> Self {
         match argument {
-            PreviewArgument::Blurred => Preview::Blurred,
-            PreviewArgument::Sharp => Preview::Sharp,
+            PreviewArgument::Blurred => PreviewKind::Blurred,
+            PreviewArgument::Sharp => PreviewKind::Sharp,
         }
     }
 }
@@ -47,10 +47,10 @@ Encrypts each image on this machine, saves it beside the original as locked_NAME
 that only the readers can open, so this machine may be off when they fetch it. A picture that you have locked already is offered as it is, also if you name its original.")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Recipients and their view quotas, e.g. bob=3,carol=1
-    #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = readers)]
-    pub to: Vec<Readers>,
+    #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = parse_recipients)]
+    pub to: Vec<Recipients>,
     /// Create a share link that opens in any browser without an account, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]")]
     pub link: Vec<LinkArgument>,
@@ -61,7 +61,7 @@ pub struct Arguments {
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", conflicts_with = "no_keep")]
     pub preview: Option<PreviewArgument>,
     /// Time until the permissions expire, e.g. 7d
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub expires: Option<Duration>,
     /// Has no effect: shared images are always encrypted on this machine
     #[arg(long)]
@@ -88,27 +88,31 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         let text = "a pipe cannot be shared: name files, which are handed out from where they are";
         return Err(CommandError::new(Exit::Usage, text));
     }
-    let output = OutputArguments { output, force: Force { force: false } };
-    let places = places(pictures.paths(), &output, |input| input.parent().unwrap_or(Path::new("")))?;
+    let output = OutputArguments { output, force: ForceArgument { force: false } };
+    let targets = resolve_outputs(pictures.paths(), &output, |input| input.parent().unwrap_or(Path::new("")))?;
     pictures.check()?;
     let limits = target.limits();
-    let person = user.open(target, Some(deadline.deadline)).await?;
+    let session = user.open(target, Some(deadline.deadline)).await?;
     if !link.is_empty() {
-        share_links::share(pictures.paths(), &link, (expires, original), &person, &limits).await?;
+        share_links::create_links(pictures.paths(), &link, (expires, original), &session, &limits).await?;
         if to.is_empty() {
             return Ok(());
         }
     }
-    let sharing =
-        Sharing { to: all_of(&to)?, expires: expires.map(from_now), leases_returnable: false, form: form.into() };
-    let owner = Owner::new(Arc::new(person), sharing, Encryption::Local, limits.clone()).await?;
-    let extras = Extras { is_kept: !no_keep, preview: preview.map(Preview::from), album: None };
-    let sharer = Sharer::new(owner, extras, limits).await?;
-    sharer.share(&places).await?;
-    let name = user.user.map_or_else(String::new, |name| format!(" --user {name}"));
-    match sharer.is_kept() {
+    let options = ShareOptions {
+        to: merge_recipients(&to)?,
+        expires: expires.map(timestamp_after),
+        leases_returnable: false,
+        form: form.into(),
+    };
+    let sealer = OwnerSealer::new(Arc::new(session), options, Encryption::Local, limits.clone()).await?;
+    let extras = ShareExtras { stores_in_cluster: !no_keep, preview: preview.map(PreviewKind::from), album: None };
+    let sharer = Sharer::new(sealer, extras, limits).await?;
+    sharer.share(&targets).await?;
+    let user_flag = user.user.map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
+    match sharer.stores_in_cluster() {
         true => eprintln!("the cluster keeps them for 30 days: this machine may be off when they are fetched"),
-        false => eprintln!("they are handed out while `client serve{name}` runs"),
+        false => eprintln!("they are handed out while `client serve{user_flag}` runs"),
     }
     Ok(())
 }

@@ -4,14 +4,16 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use image_cloud_base::protocol::rights::{MOST_VIEWS, Right};
-use image_cloud_base::units::format::count;
-use image_cloud_base::units::parse::whole;
-use image_cloud_client::sharing::{LONGEST_NAME, LinkTo, MadeLink, OwnLink, Person, SentCopy};
+use image_cloud_base::protocol::rights::{MAX_VIEWS, Right};
+use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::sharing::{
+    CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, Rendition, ShareLinkOptions, UserSession,
+};
 use image_cloud_image::Limits;
 
-use crate::commands::sharing::rights::from_now;
-use crate::support::batch::collect;
+use crate::commands::sharing::rights::timestamp_after;
+use crate::support::batch::run_batch;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::files::read_original;
 use crate::support::identity::UserArguments;
@@ -20,7 +22,7 @@ use crate::support::output::{Format, date, json_line, new_table, print_line, pri
 use crate::support::target::TargetArguments;
 
 /// Default lifetime of a share link, the same as that of an offer.
-pub const USUAL: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const DEFAULT_LINK_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A share link's recipient and view limit: `Grandma=3`, or `Grandma` for unlimited views.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,68 +37,73 @@ impl FromStr for LinkArgument {
     fn from_str(text: &str) -> Result<LinkArgument, String> {
         let (name, views) = match text.rsplit_once('=') {
             None => (text, None),
-            Some((name, views)) => (name, Some(whole(1..=MOST_VIEWS)(views)?)),
+            Some((name, views)) => (name, Some(integer_parser(1..=MAX_VIEWS)(views)?)),
         };
-        let name = name_of_link(name).map_err(|wrong| format!("{wrong}, as in Grandma=3"))?;
+        let name = parse_display_name(name).map_err(|error| format!("{error}, as in Grandma=3"))?;
         Ok(LinkArgument { name, views })
     }
 }
 
 /// Parses the name of a link recipient or an album: free-form text of limited length.
-pub fn name_of_link(text: &str) -> Result<String, String> {
+pub fn parse_display_name(text: &str) -> Result<String, String> {
     let name = text.trim();
-    if name.is_empty() || name.chars().count() > LONGEST_NAME || name.chars().any(char::is_control) {
-        return Err(format!("a name of 1 to {LONGEST_NAME} letters is expected"));
+    if name.is_empty() || name.chars().count() > MAX_NAME_CHARS || name.chars().any(char::is_control) {
+        return Err(format!("a name of 1 to {MAX_NAME_CHARS} letters is expected"));
     }
     Ok(name.to_owned())
 }
 
 /// Creates one share link per recipient, each containing all the images.
-pub async fn share(
-    pictures: &[PathBuf],
+pub async fn create_links(
+    paths: &[PathBuf],
     links: &[LinkArgument],
-    (expires, keeps_originals): (Option<Duration>, bool),
-    person: &Person,
+    (expires, send_originals): (Option<Duration>, bool),
+    session: &UserSession,
     limits: &Limits,
 ) -> Result<(), CommandError> {
-    let copies = collect(pictures, async |path| copy(path, keeps_originals, limits), |_| ()).await.all()?;
-    let until = from_now(expires.unwrap_or(USUAL));
+    let renditions =
+        run_batch(paths, async |path| load_rendition(path, send_originals, limits), |_| ()).await.into_results()?;
+    let until = timestamp_after(expires.unwrap_or(DEFAULT_LINK_TTL));
     for LinkArgument { name, views } in links {
-        let to = LinkTo { name: name.clone(), views: *views, until };
-        say_link(&to, &person.make_link(&to, &copies, limits).await?)?;
+        let options = ShareLinkOptions { name: name.clone(), views: *views, until };
+        print_link(&options, &session.create_share_link(&options, &renditions, limits).await?)?;
     }
     Ok(())
 }
 
 /// Prints a newly created share link.
-pub fn say_link(LinkTo { name, views, until }: &LinkTo, made: &MadeLink) -> Result<(), CommandError> {
-    let often = views.map_or_else(|| "as often as they like".to_owned(), |views| count(views, "view", "views"));
-    eprintln!("{name}, {often}, until {}. Whoever has this link can use it:", date(*until));
-    print_line(&made.url)?;
-    if !made.is_public {
+pub fn print_link(
+    ShareLinkOptions { name, views, until }: &ShareLinkOptions,
+    link: &CreatedShareLink,
+) -> Result<(), CommandError> {
+    let view_limit =
+        views.map_or_else(|| "as often as they like".to_owned(), |views| pluralize(views, "view", "views"));
+    eprintln!("{name}, {view_limit}, until {}. Whoever has this link can use it:", date(*until));
+    print_line(&link.url)?;
+    if !link.is_public {
         eprintln!("it opens on the node's machine only: set links.address there, as docs/links.md says");
     }
     Ok(())
 }
 
 /// Reads an image and builds the rendition that the share link serves.
-fn copy(path: &Path, keeps_original: bool, limits: &Limits) -> Result<SentCopy, CommandError> {
+fn load_rendition(path: &Path, send_original: bool, limits: &Limits) -> Result<Rendition, CommandError> {
     let original = read_original(path, limits)?;
-    if image_cloud_image::begins_locked(&original) {
+    if image_cloud_image::has_sealed_prefix(&original) {
         let text = format!("{} is locked: a link needs the original", path.display());
         return Err(CommandError::new(Exit::Usage, text));
     }
-    let copy = SentCopy::of(&file_name(path), original, keeps_original, limits);
-    let copy = copy.map_err(|error| CommandError::from(error).about(path))?;
-    if !keeps_original {
-        warn_if_unchanged(&path.to_string_lossy(), &copy);
+    let rendition = Rendition::from_original(&file_name(path), original, send_original, limits);
+    let rendition = rendition.map_err(|error| CommandError::from(error).with_path(path))?;
+    if !send_original {
+        warn_if_unchanged(&path.to_string_lossy(), &rendition);
     }
-    Ok(copy)
+    Ok(rendition)
 }
 
 /// Warns if a share link sends the original file, because its format cannot be converted.
-pub fn warn_if_unchanged(name: &str, copy: &SentCopy) {
-    if !copy.is_smaller {
+pub fn warn_if_unchanged(name: &str, rendition: &Rendition) {
+    if !rendition.is_smaller {
         eprintln!("warning: {name} is sent unchanged, including any location data; some browsers can only download it");
     }
 }
@@ -117,8 +124,8 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let person = arguments.user.open(target, None).await?;
-    let links = person.links().await?;
+    let session = arguments.user.open(target, None).await?;
+    let links = session.share_links().await?;
     if arguments.output == Format::Json {
         return print_line(&json_line(&links)?);
     }
@@ -130,12 +137,12 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         let mut table = new_table();
         table.set_header(["", "FOR", "PICTURES", "VIEWS LEFT", "ENDS", "LAST OPENED", "LINK"]);
         for link in &links {
-            let OwnLink { number, name, pictures, url, until, opened, .. } = link;
+            let DecryptedShareLink { number, name, pictures, url, until, opened, .. } = link;
             table.add_row([
                 number.to_string(),
                 name.clone().unwrap_or_else(|| "?".to_owned()),
                 pictures.clone(),
-                left(link),
+                format_views_left(link),
                 date(*until),
                 opened.map_or_else(|| "never".to_owned(), date),
                 url.clone().unwrap_or_default(),
@@ -143,20 +150,20 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         }
         table
     };
-    let opened = 5;
-    print_table(table, &[opened])
+    let last_opened_column = 5;
+    print_table(table, &[last_opened_column])
 }
 
 /// Formats the remaining views of a link's images.
-fn left(link: &OwnLink) -> String {
+fn format_views_left(link: &DecryptedShareLink) -> String {
     let rights = || link.rights.values().filter(|right| !right.is_revoked);
-    let of = |right: Option<&Right>| right.map_or(0, |right| right.left);
-    let (fewest, most) = (rights().min_by_key(|right| right.left), rights().max_by_key(|right| right.left));
-    match (fewest, of(fewest), of(most)) {
+    let views_left = |right: Option<&Right>| right.map_or(0, |right| right.left);
+    let (min, max) = (rights().min_by_key(|right| right.left), rights().max_by_key(|right| right.left));
+    match (min, views_left(min), views_left(max)) {
         (None, ..) => "taken back".to_owned(),
-        (Some(right), ..) if right.granted == MOST_VIEWS => "no limit".to_owned(),
-        (Some(right), fewest, most) if fewest == most => format!("{fewest} of {}", right.granted),
-        (Some(_), fewest, most) => format!("{fewest} to {most}"),
+        (Some(right), ..) if right.granted == MAX_VIEWS => "no limit".to_owned(),
+        (Some(right), min, max) if min == max => format!("{min} of {}", right.granted),
+        (Some(_), min, max) => format!("{min} to {max}"),
     }
 }
 
@@ -165,12 +172,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_has_a_name_and_perhaps_a_number() {
+    fn link_argument_parses_name_and_optional_views() {
         let link = |name: &str, views| Ok(LinkArgument { name: name.to_owned(), views });
         assert_eq!("Grandma=3".parse(), link("Grandma", Some(3)));
         assert_eq!("Oma und Opa".parse(), link("Oma und Opa", None));
-        for wrong in ["", "=3", "Grandma=", "Grandma=0", "Grandma=often", &"a".repeat(65)] {
-            assert!(wrong.parse::<LinkArgument>().is_err(), "{wrong}");
+        for invalid in ["", "=3", "Grandma=", "Grandma=0", "Grandma=often", &"a".repeat(65)] {
+            assert!(invalid.parse::<LinkArgument>().is_err(), "{invalid}");
         }
     }
 }

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::protocol::rights::Right;
-use image_cloud_base::units::format::count;
+use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedFile;
 use image_cloud_client::keystore::Identity;
-use image_cloud_client::sharing::output_file::{Existing, is_directory};
-use image_cloud_client::sharing::{self, Output, Person, Prepared};
+use image_cloud_client::sharing::output_file::{OverwritePolicy, ensure_output_directory};
+use image_cloud_client::sharing::{self, PreparedView, UserSession, ViewOutput};
 
-use crate::support::batch::each;
+use crate::support::batch::run_each;
 use crate::support::exit::CommandError;
-use crate::support::files::{PicturesArgument, remark_on_name};
+use crate::support::files::{InputImagesArgument, extension_mismatch_note};
 use crate::support::identity::UserArguments;
-use crate::support::image_job::{Force, one_file_for_several, refuse_format_as_file};
-use crate::support::output::size;
+use crate::support::image_job::{ForceArgument, reject_format_as_file_name, single_output_error};
+use crate::support::output::format_size;
 use crate::support::sealed_files;
 use crate::support::target::TargetArguments;
 
@@ -33,13 +33,13 @@ picture is saved as a .png, and the exit code is 5. A view whose answer was lost
 the same as with --input.")]
 pub struct Arguments {
     #[command(flatten)]
-    pub pictures: PicturesArgument,
+    pub pictures: InputImagesArgument,
     /// Output file or directory, or `-` for stdout [default: viewable_image with the original's extension, numbered if
     /// it already exists]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
-    pub force: Force,
+    pub force: ForceArgument,
     /// Use a leased view without contacting the cluster
     #[arg(long)]
     pub offline: bool,
@@ -49,76 +49,79 @@ pub struct Arguments {
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { pictures, output, force, user, .. } = arguments;
-    output.iter().try_for_each(|output| refuse_format_as_file(output))?;
-    let existing = Existing::from(*force);
-    let find = |locked_at: &Path| sealed_files::find_whole(locked_at, &user.keys, target);
-    if let Some(locked_at) = pictures.single() {
-        let file = find(locked_at)?;
-        let place = Output::new(output.as_deref(), existing, locked_at)?.prepare(&file)?;
-        let reader = Reader::of(&file, arguments, target).await?;
-        eprintln!("{}", reader.view(locked_at, place).await?);
+    output.iter().try_for_each(|output| reject_format_as_file_name(output))?;
+    let existing = OverwritePolicy::from(*force);
+    let find = |sealed_path: &Path| sealed_files::find_with_contents(sealed_path, &user.keys, target);
+    if let Some(sealed_path) = pictures.single() {
+        let file = find(sealed_path)?;
+        let prepared = ViewOutput::new(output.as_deref(), existing, sealed_path)?.prepare(&file)?;
+        let viewer = Viewer::new(&file, arguments, target).await?;
+        eprintln!("{}", viewer.view(sealed_path, prepared).await?);
         return Ok(());
     }
-    let several = pictures.locked()?;
+    let paths = pictures.sealed_paths()?;
     let directory = output.as_deref().unwrap_or(Path::new(""));
-    if output.is_some() && !is_directory(directory)? {
-        return Err(one_file_for_several(directory, several.len(), "opened/"));
+    if output.is_some() && !ensure_output_directory(directory)? {
+        return Err(single_output_error(directory, paths.len(), "opened/"));
     }
-    let readable = several.iter().find_map(|locked_at| find(locked_at).ok());
-    let reader = Reader::of(&readable.map_or_else(|| find(&several[0]), Ok)?, arguments, target).await?;
-    let opened = RefCell::new(BTreeSet::new());
-    let view = async |locked_at: &PathBuf| {
-        let file = find(locked_at)?;
+    let first_readable = paths.iter().find_map(|sealed_path| find(sealed_path).ok());
+    let viewer = Viewer::new(&first_readable.map_or_else(|| find(&paths[0]), Ok)?, arguments, target).await?;
+    let seen_images = RefCell::new(BTreeSet::new());
+    let view_one = async |sealed_path: &PathBuf| {
+        let file = find(sealed_path)?;
         // Two copies of the same image count as one view. The second would also deadlock waiting for the first.
-        if !opened.borrow_mut().insert(file.image) {
-            return Ok(format!("passed over {}: the same picture is among the others", locked_at.display()));
+        if !seen_images.borrow_mut().insert(file.image) {
+            return Ok(format!("passed over {}: the same picture is among the others", sealed_path.display()));
         }
-        let place = Output::under_its_name(directory, existing, locked_at).prepare(&file)?;
-        reader.view(locked_at, place).await
+        let prepared = ViewOutput::with_original_name(directory, existing, sealed_path).prepare(&file)?;
+        viewer.view(sealed_path, prepared).await
     };
-    each(&several, "opened", async |locked_at| view(locked_at).await.map_err(|error| error.about(locked_at))).await
+    run_each(&paths, "opened", async |sealed_path| {
+        view_one(sealed_path).await.map_err(|error| error.with_path(sealed_path))
+    })
+    .await
 }
 
 /// The user who opens the images, and how their views are counted.
-enum Reader {
+enum Viewer {
     /// The cluster counts the views.
-    Counted(Box<Person>),
+    Online(Box<UserSession>),
     /// Uses leased views without contacting the cluster.
     Offline(Box<Identity>),
 }
 
-impl Reader {
+impl Viewer {
     /// `file` is any of the input images; it identifies the cluster.
-    async fn of(file: &SealedFile, arguments: &Arguments, target: &TargetArguments) -> Result<Reader, CommandError> {
+    async fn new(file: &SealedFile, arguments: &Arguments, target: &TargetArguments) -> Result<Viewer, CommandError> {
         let Arguments { user, offline, .. } = arguments;
         if *offline {
-            return Ok(Reader::Offline(Box::new(user.load(file.header.public.cluster_id)?)));
+            return Ok(Viewer::Offline(Box::new(user.load(file.header.public.cluster_id)?)));
         }
-        Ok(Reader::Counted(Box::new(user.open(target, None).await?)))
+        Ok(Viewer::Online(Box::new(user.open(target, None).await?)))
     }
 
     /// Unseals an image and returns the status line.
-    async fn view(&self, locked_at: &Path, place: Prepared<'_>) -> Result<String, CommandError> {
-        let (place, bytes, left) = match self {
-            Reader::Counted(person) => {
-                let viewed = person.view(place).await?;
-                (viewed.place, viewed.bytes, left(viewed.right))
+    async fn view(&self, sealed_path: &Path, prepared: PreparedView<'_>) -> Result<String, CommandError> {
+        let (destination, bytes, remaining) = match self {
+            Viewer::Online(session) => {
+                let viewed = session.view(prepared).await?;
+                (viewed.place, viewed.bytes, format_views_left(viewed.right))
             }
-            Reader::Offline(identity) => {
-                let viewed = sharing::view_offline(identity, place)?;
-                let left = format!("{} left", count(viewed.left, "leased view", "leased views"));
-                (viewed.place, viewed.bytes, left)
+            Viewer::Offline(identity) => {
+                let viewed = sharing::view_offline(identity, prepared)?;
+                let remaining = format!("{} left", pluralize(viewed.left, "leased view", "leased views"));
+                (viewed.place, viewed.bytes, remaining)
             }
         };
-        let (locked_at, remark) = (locked_at.display(), remark_on_name(&place));
-        Ok(format!("opened {locked_at} as {} ({}): {left}{remark}", place.name(), size(bytes)))
+        let (sealed_path, remark) = (sealed_path.display(), extension_mismatch_note(&destination));
+        Ok(format!("opened {sealed_path} as {} ({}): {remaining}{remark}", destination.name(), format_size(bytes)))
     }
 }
 
 /// Formats the remaining views, e.g. "2 of 3 views left".
-pub fn left(right: Option<Right>) -> String {
+pub fn format_views_left(right: Option<Right>) -> String {
     match right {
-        Some(Right { left, granted, .. }) => format!("{left} of {} left", count(granted, "view", "views")),
+        Some(Right { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),
         None => "the owner's views are not counted".to_owned(),
     }
 }
@@ -128,9 +131,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_of_the_views_is_shown_with_the_right_plural() {
+    fn remaining_views_are_pluralized() {
         let right = Right { granted: 3, left: 2, spent: 1, ..Right::default() };
-        assert_eq!(left(Some(right)), "2 of 3 views left");
-        assert_eq!(left(Some(Right::of(1))), "1 of 1 view left");
+        assert_eq!(format_views_left(Some(right)), "2 of 3 views left");
+        assert_eq!(format_views_left(Some(Right::with_views(1))), "1 of 1 view left");
     }
 }

@@ -4,15 +4,15 @@ use std::io::{self, BufRead, IsTerminal, Read, stdin};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::read_secret;
-use image_cloud_base::protocol::invitation::{BEGINNING, InvitationLine, NoInvitation, secret_text};
-use image_cloud_client::sharing::{self, Newcomer};
+use image_cloud_base::protocol::invitation::{CODE_PREFIX, InvitationCode, ParseInvitationError, encode_secret};
+use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_client::{ClientSettings, Cluster};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::{QueueSelector, tcflush};
 
-use crate::commands::users::register::advise_copy;
+use crate::commands::users::register::print_backup_reminder;
 use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::{KeyArguments, identity_of};
+use crate::support::identity::{KeyArguments, fetch_cluster_identity};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -36,103 +36,105 @@ pub struct Arguments {
 }
 
 /// The maximum amount of input searched for an invitation code.
-const TEXT_LIMIT: u64 = 64 << 10;
+const MAX_INPUT_BYTES: u64 = 64 << 10;
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let line = line(arguments.file.as_deref())?;
-    let settings = ClientSettings::invited(&line).await?;
-    let cluster = Cluster::new(ClientSettings { on_wait: |why| eprintln!("client: waiting: {why}"), ..settings })?;
-    let about = identity_of(&cluster).await?;
-    let (keys, name) = (&arguments.keys, &*line.name);
+    let invitation = read_invitation(arguments.file.as_deref())?;
+    let settings = ClientSettings::from_invitation(&invitation).await?;
+    let cluster =
+        Cluster::new(ClientSettings { on_wait: |reason| eprintln!("client: waiting: {reason}"), ..settings })?;
+    let cluster_identity = fetch_cluster_identity(&cluster).await?;
+    let (keys, name) = (&arguments.keys, &*invitation.name);
     let store = keys.store()?;
-    let mut newcomer = Newcomer { name, invitation: Some(secret_text(&line.secret)), passphrase: None };
+    let mut options =
+        RegistrationOptions { name, invitation: Some(encode_secret(&invitation.secret)), passphrase: None };
     // Keys left by an interrupted join already have their passphrase.
-    let has_keys = store.names(about.cluster_id)?.iter().any(|known| known == name);
+    let has_keys = store.names(cluster_identity.cluster_id)?.iter().any(|existing| existing == name);
     if !has_keys && (arguments.passphrase || keys.passphrase_file.is_some()) {
-        newcomer.passphrase = Some(keys.new_passphrase(name)?);
+        options.passphrase = Some(keys.new_passphrase(name)?);
     }
-    let ask = |name: &str| keys.passphrase(name);
-    sharing::join(&cluster, &about, &store, newcomer, line.until, &ask).await?;
-    store.remember(&cluster, &about)?;
-    eprintln!("{name} has joined; {}", how_to_call(&line, target));
-    advise_copy(name);
+    let prompt = |name: &str| keys.passphrase(name);
+    sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
+    store.remember_cluster(&cluster, &cluster_identity)?;
+    eprintln!("{name} has joined; {}", connection_hint(&invitation, target));
+    print_backup_reminder(name);
     Ok(())
 }
 
 /// Explains how later commands reach the cluster. Another cluster, such as a local one, may take precedence.
-fn how_to_call(line: &InvitationLine, target: &TargetArguments) -> String {
-    let urls: Vec<String> = line.nodes.iter().map(|address| format!("https://{address}")).collect();
+fn connection_hint(invitation: &InvitationCode, target: &TargetArguments) -> String {
+    let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
     match target.settings() {
         Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => {
             "`client` finds the cluster by itself from now on".to_owned()
         }
         Ok(_) => format!("here `client` means another cluster: for this one add --nodes {}", urls[0]),
-        Err(error) => error.text.unwrap_or_default(),
+        Err(error) => error.message.unwrap_or_default(),
     }
 }
 
 /// Reads the invitation from a file, a pipe or the terminal.
-fn line(file: Option<&Path>) -> Result<InvitationLine, CommandError> {
-    let named = file.filter(|path| *path != Path::new("-"));
-    let Some(path) = named else {
-        return if file.is_none() && stdin().is_terminal() { typed() } else { piped() };
+fn read_invitation(file: Option<&Path>) -> Result<InvitationCode, CommandError> {
+    let explicit_path = file.filter(|path| *path != Path::new("-"));
+    let Some(path) = explicit_path else {
+        return if file.is_none() && stdin().is_terminal() { prompt_for_invitation() } else { read_piped() };
     };
-    if path.to_string_lossy().parse::<InvitationLine>() != Err(NoInvitation::Missing) {
-        let text = "an invitation in the command line is seen by others on this machine, and stays in the shell's history: type `client join` \
+    if path.to_string_lossy().parse::<InvitationCode>() != Err(ParseInvitationError::Missing) {
+        let message = "an invitation in the command line is seen by others on this machine, and stays in the shell's history: type `client join` \
                     alone, and paste it when you are asked";
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(Exit::Usage, message));
     }
     if !path.exists() {
-        let text =
+        let message =
             format!("there is no file {}: type `client join` alone, and paste the line that you got", path.display());
-        return Err(CommandError::new(Exit::NotFound, text));
+        return Err(CommandError::new(Exit::NotFound, message));
     }
-    read_secret(path)?.parse().map_err(|why| no_invitation(why).about(path))
+    read_secret(path)?.parse().map_err(|error| invitation_error(error).with_path(path))
 }
 
-fn no_invitation(why: NoInvitation) -> CommandError {
-    CommandError::new(Exit::Usage, why.to_string())
+fn invitation_error(error: ParseInvitationError) -> CommandError {
+    CommandError::new(Exit::Usage, error.to_string())
 }
 
-fn unreadable(error: io::Error) -> CommandError {
-    CommandError::file("cannot read standard input", &error, "name a file with the line")
+fn stdin_error(error: io::Error) -> CommandError {
+    CommandError::from_io("cannot read standard input", &error, "name a file with the line")
 }
 
-fn piped() -> Result<InvitationLine, CommandError> {
-    let mut text = Vec::new();
-    stdin().lock().take(TEXT_LIMIT).read_to_end(&mut text).map_err(unreadable)?;
-    String::from_utf8_lossy(&text).parse().map_err(no_invitation)
+fn read_piped() -> Result<InvitationCode, CommandError> {
+    let mut input = Vec::new();
+    stdin().lock().take(MAX_INPUT_BYTES).read_to_end(&mut input).map_err(stdin_error)?;
+    String::from_utf8_lossy(&input).parse().map_err(invitation_error)
 }
 
 /// Prompts for the invitation code. The pasted text may be an entire email with the code wrapped across lines, so this
 /// reads until the code is complete.
-fn typed() -> Result<InvitationLine, CommandError> {
+fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
     eprint!("Paste the line that you were sent: ");
-    let mut text = Vec::new();
-    let read = loop {
-        let before = text.len();
-        stdin().lock().take(TEXT_LIMIT).read_until(b'\n', &mut text).map_err(unreadable)?;
-        let read = String::from_utf8_lossy(&text).parse();
-        let is_over = text.len() == before || text.len() as u64 > TEXT_LIMIT;
+    let mut input = Vec::new();
+    let parsed = loop {
+        let previous_len = input.len();
+        stdin().lock().take(MAX_INPUT_BYTES).read_until(b'\n', &mut input).map_err(stdin_error)?;
+        let parsed = String::from_utf8_lossy(&input).parse();
+        let is_exhausted = input.len() == previous_len || input.len() as u64 > MAX_INPUT_BYTES;
         // Consume the rest of the paste before prompting again.
-        if read.is_err() && !is_over && has_more() {
+        if parsed.is_err() && !is_exhausted && has_pending_input() {
             continue;
         }
-        let is_last = is_over || text[before..].trim_ascii().is_empty();
-        let what_is_wrong = match &read {
-            Err(NoInvitation::Missing) if !is_last => format!("It begins with \"{BEGINNING}\". Paste it"),
-            Err(NoInvitation::Incomplete) if !is_last => "A part is missing. Paste the rest".to_owned(),
-            _ => break read,
+        let is_last = is_exhausted || input[previous_len..].trim_ascii().is_empty();
+        let retry_prompt = match &parsed {
+            Err(ParseInvitationError::Missing) if !is_last => format!("It begins with \"{CODE_PREFIX}\". Paste it"),
+            Err(ParseInvitationError::Incomplete) if !is_last => "A part is missing. Paste the rest".to_owned(),
+            _ => break parsed,
         };
-        eprint!("{what_is_wrong}, or press Enter: ");
+        eprint!("{retry_prompt}, or press Enter: ");
     };
     // Discard unread input, so that the shell does not execute the rest of a pasted email. Best effort.
     let _ = tcflush(stdin(), QueueSelector::IFlush);
-    read.map_err(no_invitation)
+    parsed.map_err(invitation_error)
 }
 
 /// Whether more pasted input is waiting on stdin.
-fn has_more() -> bool {
-    let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-    poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&moment)).is_ok_and(|ready| ready > 0)
+fn has_pending_input() -> bool {
+    let timeout = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+    poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&timeout)).is_ok_and(|ready| ready > 0)
 }

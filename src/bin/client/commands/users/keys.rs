@@ -5,12 +5,12 @@ use std::io::{IsTerminal, Write, stdin};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::fs::sync_name;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::output_file::{Existing, Sink};
-use image_cloud_client::sharing::{PeopleError, Person};
+use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::output_file::{OverwritePolicy, Sink};
+use image_cloud_client::sharing::{SharingError, UserSession};
 
-use crate::support::confirm::agrees;
+use crate::support::confirm::confirm;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::identity::{KeyArguments, UserArguments};
 use crate::support::target::TargetArguments;
@@ -26,11 +26,11 @@ Examples:
 After a rotation, what is signed with the old keys is refused.")]
 pub struct Arguments {
     #[command(subcommand)]
-    pub command: Command,
+    pub command: KeysCommand,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum Command {
+pub enum KeysCommand {
     /// Replace your keys with new ones
     Rotate(UserArguments),
     /// Export your keys, protected by their passphrase if they have one
@@ -62,48 +62,49 @@ pub enum Command {
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     match &arguments.command {
-        Command::Rotate(user) => rotate(user, target).await,
-        Command::Export { output, user } => {
+        KeysCommand::Rotate(user) => rotate(user, target).await,
+        KeysCommand::Export { output, user } => {
             if output.is_file() {
-                let text =
+                let message =
                     format!("{} exists, and keys are written to a new file only: name one with -o", output.display());
-                return Err(CommandError::new(Exit::Failed, text));
+                return Err(CommandError::new(Exit::Failure, message));
             }
-            let sink = Sink::check(output, Existing::Refuse)?;
-            let Person { identity, about, .. } = user.open(target, None).await?;
-            let mut copy = identity.file().clone();
+            let sink = Sink::check(output, OverwritePolicy::Refuse)?;
+            let UserSession { identity, about: cluster_identity, .. } = user.open(target, None).await?;
+            let mut export = identity.file().clone();
             // Include the connection details, so that the other machine can find the cluster.
-            copy.joined = user.keys.store()?.joined(about.cluster_id)?;
-            let text = copy.text();
+            export.joined = user.keys.store()?.find_cluster(cluster_identity.cluster_id)?;
+            let contents = export.text();
             match &sink {
-                Sink::New(path) => write_new(path, &text)?,
-                pipe => drop(pipe.write(text.as_bytes())?),
+                Sink::New(path) => write_private_file(path, &contents)?,
+                pipe => drop(pipe.write(contents.as_bytes())?),
             }
-            let warning = if identity.file().is_locked() { "" } else { "; whoever reads it is you, so keep it well" };
+            let warning =
+                if identity.file().is_encrypted() { "" } else { "; whoever reads it is you, so keep it well" };
             eprintln!("wrote the keys of {} to {}{warning}", identity.name(), sink.name());
             Ok(())
         }
-        Command::Import { input, keys } => {
+        KeysCommand::Import { input, keys } => {
             let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
             let file = keys.store()?.import(input)?;
             eprintln!("took the keys of {} (user {}) for cluster {}", file.name, file.user, file.cluster);
             Ok(())
         }
-        Command::Reset { user, yes } => reset(user, *yes, target).await,
+        KeysCommand::Reset { user, yes } => reset(user, *yes, target).await,
     }
 }
 
 async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let no_such_user = || PeopleError::NoSuchUser { name: name.to_owned() };
-    let user = cluster.user(None, fresh_id(), name).await?.ok_or_else(no_such_user)?;
+    let no_such_user = || SharingError::NoSuchUser { name: name.to_owned() };
+    let user = cluster.user(None, new_request_id(), name).await?.ok_or_else(no_such_user)?;
     let name = &user.name;
     // Prompt only in interactive use.
     if !yes && stdin().is_terminal() {
         let consequence = format!("whoever registers as {name} next, within a week, is {name}, with all rights");
-        agrees(&consequence, "Is it sure that the person who asks is the right one?").await?;
+        confirm(&consequence, "Is it sure that the person who asks is the right one?").await?;
     }
-    cluster.reset(fresh_id(), user.id).await?;
+    cluster.reset_user_keys(new_request_id(), user.id).await?;
     eprintln!(
         "{name} may have new keys for a week: `client register {name}` on the cluster's own machine; elsewhere `client invite {name}`, and \
          `client join` there. Rights come back by it; pictures that the cluster keeps for {name} open with the old keys only, and must be \
@@ -113,20 +114,20 @@ async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), Co
 }
 
 async fn rotate(user: &UserArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let mut person = user.open(target, None).await?;
-    let keys = person.rotate_keys().await?;
-    eprintln!("{} has new keys: {}", person.identity.name(), keys.id());
+    let mut session = user.open(target, None).await?;
+    let keys = session.rotate_keys().await?;
+    eprintln!("{} has new keys: {}", session.identity.name(), keys.id());
     Ok(())
 }
 
-fn write_new(path: &Path, text: &str) -> Result<(), CommandError> {
+fn write_private_file(path: &Path, contents: &str) -> Result<(), CommandError> {
     let write = || {
         let mut file: File = OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(contents.as_bytes())?;
         file.sync_all()?;
-        sync_name(path)
+        sync_parent_directory(path)
     };
     write().map_err(|error: std::io::Error| {
-        CommandError::file(format!("cannot write {}", path.display()), &error, "name a new file with -o")
+        CommandError::from_io(format!("cannot write {}", path.display()), &error, "name a new file with -o")
     })
 }

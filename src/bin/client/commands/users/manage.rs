@@ -4,23 +4,23 @@ use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::user::{Date, User};
+use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::units::parse::duration;
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::Cluster;
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::PeopleError;
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::SharingError;
 use tokio::time::sleep;
 
-use crate::commands::users::register::name;
-use crate::support::confirm::agrees;
+use crate::commands::users::register::parse_name;
+use crate::support::confirm::confirm;
 use crate::support::exit::{CommandError, Exit};
 use crate::support::identity::UserArguments;
-use crate::support::output::{Format, Room, date, json_line, new_table, print_line, print_table};
+use crate::support::output::{Format, TableLayout, date, json_line, new_table, print_line, print_table};
 use crate::support::target::TargetArguments;
 
 /// How often `client invite NAME` checks whether the user has joined.
-const LOOK: Duration = Duration::from_secs(1);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
@@ -47,13 +47,13 @@ The line for bob registers him alone, once. It says where the cluster is, so he 
 may register, once. Needs the admin token.")]
 pub struct InviteArguments {
     /// User to invite; no one else can use the invitation
-    #[arg(value_name = "NAME", value_parser = name)]
+    #[arg(value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
     /// Print a read-only token, e.g. for Prometheus, instead of an invitation
     #[arg(long, alias = "metrics", conflicts_with = "name")]
     pub read_only: bool,
     /// How long the invitation is valid
-    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = duration)]
+    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_duration)]
     pub time: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -83,52 +83,52 @@ pub async fn users(arguments: &UsersArguments, target: &TargetArguments) -> Resu
     if arguments.output == Format::Json {
         return print_line(&json_line(&users)?);
     }
-    let table = |room: Room| {
+    let table = |layout: TableLayout| {
         let mut table = new_table();
         table.set_header(["NAME", "USER", "KEY", ""]);
         for user in &users {
             let state = match user.reset {
                 _ if user.is_expelled => "expelled".to_owned(),
-                Some(at) => format!("new keys since {}", date(at)),
+                Some(reset_at) => format!("new keys since {}", date(reset_at)),
                 None => String::new(),
             };
-            table.add_row([user.name.clone(), room.id(user.id), user.keys.id().to_string(), state]);
+            table.add_row([user.name.clone(), layout.id(user.id), user.keys.id().to_string(), state]);
         }
         table
     };
-    let key = 2;
-    print_table(table, &[key])
+    let key_column = 2;
+    print_table(table, &[key_column])
 }
 
 async fn fetch_users(user: &UserArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
     if user.user.is_none() {
-        match cluster.users(None, fresh_id()).await {
+        match cluster.users(None, new_request_id()).await {
             // The cluster requires authentication, so retry with a signed request.
-            Err(error) if error.refusal() == Some(ProblemCode::Unauthorized) => {}
-            asked => return Ok(asked?),
+            Err(error) if error.problem_code() == Some(ProblemCode::Unauthorized) => {}
+            result => return Ok(result?),
         }
     }
-    let person = user.keys.of(cluster, user.user.as_deref()).await?;
-    Ok(person.cluster.users(Some(person.signer()), fresh_id()).await?)
+    let session = user.keys.open_with(cluster, user.user.as_deref()).await?;
+    Ok(session.cluster.users(Some(session.signer()), new_request_id()).await?)
 }
 
 pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
     if arguments.read_only {
-        return print_look_token(arguments, target);
+        return print_read_only_token(arguments, target);
     }
     let (cluster, name) = (target.open(None)?, arguments.name.as_deref());
-    let invitation = cluster.invite(fresh_id(), arguments.time.as_millis() as u64, name).await?;
+    let invitation = cluster.invite(new_request_id(), arguments.time.as_millis() as u64, name).await?;
     if arguments.output == Format::Json {
         return print_line(&json_line(&invitation)?);
     }
-    if let (Some(name), Some(line)) = (name, &invitation.line) {
-        print_line(line)?;
+    if let (Some(name), Some(code)) = (name, &invitation.line) {
+        print_line(code)?;
         eprintln!(
             "send this line to {name}, who types `client join` and pastes it; it registers {name} alone, once, until {}",
             date(invitation.until)
         );
         // Wait only in interactive use.
-        return if stdout().is_terminal() { wait_for(name, &cluster, invitation.until).await } else { Ok(()) };
+        return if stdout().is_terminal() { wait_for_join(name, &cluster, invitation.until).await } else { Ok(()) };
     }
     print_line(&invitation.invitation)?;
     eprintln!(
@@ -138,12 +138,12 @@ pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Re
     Ok(())
 }
 
-fn print_look_token(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
+fn print_read_only_token(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let token = target.credentials()?.token.ok_or_else(|| {
         let text = "the admin token is not here, from which this one follows: name its file with --admin-token-file";
         CommandError::new(Exit::NotFound, text)
     })?;
-    let token = token.for_looking();
+    let token = token.to_read_only();
     if arguments.output == Format::Json {
         return print_line(&json_line(&serde_json::json!({ "token": token.secret() }))?);
     }
@@ -155,33 +155,33 @@ fn print_look_token(arguments: &InviteArguments, target: &TargetArguments) -> Re
 }
 
 /// Polls until `name` has joined or the invitation expires.
-async fn wait_for(name: &str, cluster: &Cluster, until: Date) -> Result<(), CommandError> {
+async fn wait_for_join(name: &str, cluster: &Cluster, expires_at: UnixMillis) -> Result<(), CommandError> {
     eprintln!("{name} has not joined yet; Ctrl-C ends the waiting, not the invitation");
-    while unix_millis() < until.0 {
-        sleep(LOOK).await;
+    while unix_millis() < expires_at.0 {
+        sleep(JOIN_POLL_INTERVAL).await;
         // Ignore errors: the nodes may be restarting.
-        if let Ok(Some(_)) = cluster.user(None, fresh_id(), name).await {
+        if let Ok(Some(_)) = cluster.user(None, new_request_id(), name).await {
             eprintln!("{name} has joined");
             return Ok(());
         }
     }
     Err(CommandError::new(
-        Exit::Failed,
+        Exit::Failure,
         format!("{name} has not joined in time: `client invite {name}` makes another invitation"),
     ))
 }
 
 pub async fn expel(arguments: &ExpelArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let no_such_user = || PeopleError::NoSuchUser { name: arguments.user.clone() };
-    let user = cluster.user(None, fresh_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
+    let no_such_user = || SharingError::NoSuchUser { name: arguments.user.clone() };
+    let user = cluster.user(None, new_request_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
     // Prompt only in interactive use.
     if !arguments.yes && stdin().is_terminal() {
         let consequence =
             format!("{} will never open a picture again, and nobody opens the pictures of {0}", user.name);
-        agrees(&consequence, "Expel this user for good?").await?;
+        confirm(&consequence, "Expel this user for good?").await?;
     }
-    let expelled = cluster.expel(fresh_id(), user.id).await?;
+    let expelled = cluster.remove_user(new_request_id(), user.id).await?;
     if arguments.output == Format::Json {
         return print_line(&json_line(&expelled)?);
     }

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::read_secret;
-use image_cloud_base::protocol::invitation::{InvitationLine, NoInvitation};
+use image_cloud_base::protocol::invitation::{InvitationCode, ParseInvitationError};
 use image_cloud_base::protocol::user::check_name;
-use image_cloud_client::sharing::{self, Newcomer};
+use image_cloud_client::sharing::{self, RegistrationOptions};
 
 use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::{KeyArguments, identity_of};
+use crate::support::identity::{KeyArguments, fetch_cluster_identity};
 use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
@@ -25,7 +25,7 @@ The keys are made here and never leave this machine; the cluster gets their publ
 invitation.")]
 pub struct Arguments {
     /// User name (first come, first served)
-    #[arg(value_name = "NAME", value_parser = name)]
+    #[arg(value_name = "NAME", value_parser = parse_name)]
     pub name: String,
     /// File (mode 0600) containing the secret printed by `client invite`
     #[arg(long, value_name = "FILE")]
@@ -40,49 +40,52 @@ pub struct Arguments {
     pub output: Format,
 }
 
-pub fn name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
 /// Extracts the invitation from `text`, since users may paste the entire output of `client invite`.
-fn invitation_in(text: &str) -> Option<String> {
-    let is_one = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == 24);
-    text.split(|letter: char| letter.is_whitespace() || "\"'“”".contains(letter)).find(is_one).map(str::to_owned)
+fn find_invitation(text: &str) -> Option<String> {
+    let is_invitation = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == 24);
+    text.split(|character: char| character.is_whitespace() || "\"'“”".contains(character))
+        .find(is_invitation)
+        .map(str::to_owned)
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { name, invitation_file, keys, .. } = arguments;
-    let invitation = invitation_file.as_deref().map(invitation_of).transpose()?;
+    let invitation = invitation_file.as_deref().map(read_invitation).transpose()?;
     let cluster = target.open(None)?;
-    let about = identity_of(&cluster).await?;
+    let cluster_info = fetch_cluster_identity(&cluster).await?;
     let store = keys.store()?;
-    let mut newcomer = Newcomer { name, invitation, passphrase: None };
+    let mut options = RegistrationOptions { name, invitation, passphrase: None };
     // Check that the name can be registered before prompting for a passphrase.
-    sharing::may_register(&cluster, &about, &store, &newcomer).await?;
+    sharing::check_registration(&cluster, &cluster_info, &store, &options).await?;
     // `--passphrase-file` implies `--passphrase`.
     if arguments.passphrase || keys.passphrase_file.is_some() {
-        newcomer.passphrase = Some(keys.new_passphrase(name)?);
+        options.passphrase = Some(keys.new_passphrase(name)?);
     }
-    let ask = |name: &str| keys.passphrase(name);
-    let (identity, registered) = sharing::register(&cluster, &about, &store, newcomer, &ask).await?;
-    store.remember(&cluster, &about)?;
+    let prompt_passphrase = |name: &str| keys.passphrase(name);
+    let (identity, registration) =
+        sharing::register(&cluster, &cluster_info, &store, options, &prompt_passphrase).await?;
+    store.remember_cluster(&cluster, &cluster_info)?;
     if arguments.output == Format::Json {
-        return print_line(&json_line(&registered)?);
+        return print_line(&json_line(&registration)?);
     }
     eprintln!("registered {name} as user {}", identity.user());
-    advise_copy(name);
+    print_backup_reminder(name);
     Ok(())
 }
 
 /// Reads the invitation secret from the `--invitation-file`.
-fn invitation_of(path: &Path) -> Result<String, CommandError> {
+fn read_invitation(path: &Path) -> Result<String, CommandError> {
     let text = read_secret(path)?;
-    invitation_in(&text).ok_or_else(|| {
+    find_invitation(&text).ok_or_else(|| {
         let path = path.display();
         CommandError::new(
             Exit::Usage,
-            match text.parse::<InvitationLine>() {
-                Err(NoInvitation::Missing) => {
+            match text.parse::<InvitationCode>() {
+                Err(ParseInvitationError::Missing) => {
                     format!("there is no invitation in {path}: it is one word of 32 characters")
                 }
                 _ => format!("{path} has a line for `client join`: type `client join {path}`"),
@@ -92,7 +95,7 @@ fn invitation_of(path: &Path) -> Result<String, CommandError> {
 }
 
 /// Reminds a new user to back up their keys.
-pub fn advise_copy(name: &str) {
+pub fn print_backup_reminder(name: &str) {
     eprintln!(
         "now keep a copy of your keys elsewhere: `client keys export --user {name} -o {name}.toml`; pictures that are \
          kept for you open with them alone"
@@ -104,15 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invitation_is_found_however_it_was_copied() {
+    fn invitation_is_found_in_surrounding_text() {
         let invitation = BASE64_STANDARD.encode([251; 24]);
         for text in [
             invitation.clone(),
             format!("\"{invitation}\"\r\n"),
             format!("{invitation}\nwhoever shows this may register once"),
         ] {
-            assert_eq!(invitation_in(&text).as_ref(), Some(&invitation), "{text}");
+            assert_eq!(find_invitation(&text).as_ref(), Some(&invitation), "{text}");
         }
-        assert_eq!(invitation_in("whoever shows this may register once"), None);
+        assert_eq!(find_invitation("whoever shows this may register once"), None);
     }
 }

@@ -1,8 +1,8 @@
 //! `client whoami`: shows the local identity and whether the cluster accepts its keys.
 
 use image_cloud_base::id::{ClusterId, UserId, UserKeyId};
-use image_cloud_client::api::fresh_id;
-use image_cloud_client::sharing::Person;
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::UserSession;
 use serde::Serialize;
 
 use crate::support::exit::CommandError;
@@ -36,17 +36,17 @@ struct WhoamiResult {
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Person { cluster, about, identity } = arguments.user.open(target, None).await?;
-    let known = cluster.user(Some(identity.signer()), fresh_id(), &identity.user().to_string()).await?;
+    let UserSession { cluster, about, identity } = arguments.user.open(target, None).await?;
+    let registered = cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await?;
     let keys = identity.signer().keys();
-    let shown = WhoamiResult {
+    let result = WhoamiResult {
         name: identity.name().to_owned(),
         user: identity.user(),
         key: keys.id(),
         cluster: about.cluster_id,
-        key_is_current: known.as_ref().is_some_and(|known| known.keys == keys),
-        is_expelled: known.is_some_and(|known| known.is_expelled),
-        has_passphrase: identity.file().is_locked(),
+        key_is_current: registered.as_ref().is_some_and(|registered| registered.keys == keys),
+        is_expelled: registered.is_some_and(|registered| registered.is_expelled),
+        has_passphrase: identity.file().is_encrypted(),
     };
-    print_values(&shown, arguments.output)
+    print_values(&result, arguments.output)
 }
